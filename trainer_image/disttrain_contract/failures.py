@@ -83,6 +83,11 @@ SECONDARY_CLASSES = frozenset({FailureClass.NETWORK, FailureClass.RECOVERY, Fail
 
 VOLUME_FULL = "checkpoint volume is full"
 QUOTA_USED_UP = "quota of the checkpoint volume is used up"
+UNSUPPORTED_DRIVER = re.compile(
+    r"NVIDIA driver (?:on your system )?is too old|CUDA driver version is insufficient|no kernel image is available"
+    r"|unsupported display driver|forward compatibility was attempted|PTX was compiled with an unsupported toolchain"
+)
+"""Matches the error of a build of torch that does not support a node's driver or GPU. Other images can use the node."""
 _BARE_EXIT = re.compile(r"^(Error)?$|exit code \d+( \([^)]*\))?$")
 
 

@@ -7,6 +7,7 @@ so it must not import torch.
 
 from __future__ import annotations
 
+import sys
 import traceback
 from dataclasses import dataclass
 from typing import ClassVar
@@ -332,7 +333,23 @@ def _find_gpu_error(error: BaseException) -> GpuError | None:
         return cause
     if isinstance(error, WorkerError):
         return None
-    return find_gpu_error("".join(traceback.format_exception_only(error))) or cause
+    found = find_gpu_error("".join(traceback.format_exception_only(error)))
+    if found is not None and found.kind.may_hide_sticky:
+        return _find_sticky_error() or found
+    return found or cause
+
+
+def _find_sticky_error() -> GpuError | None:
+    """Return the error that has made this process's CUDA context unusable, if there is one."""
+    torch = sys.modules.get("torch")
+    try:
+        # A query raises that error too. Unlike a synchronization, it does not wait for a collective that is stuck.
+        if torch is not None and torch.cuda.is_initialized() and not torch.cuda.is_current_stream_capturing():
+            torch.cuda.current_stream().query()
+    except Exception as error:
+        found = find_gpu_error(str(error))
+        return found if found is not None and found.kind.is_sticky else None
+    return None
 
 
 def _needs_traceback(error: WorkerError) -> bool:

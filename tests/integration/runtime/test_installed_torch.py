@@ -48,9 +48,9 @@ PATTERNS = [
 SYNTAX = re.compile(r"\\.|\(\?P<\w+>|\(\?<?\w*[:=!]|\[[^]]*\]|\{[\d,]+\}|.\?|[|()*+^$.]")
 MIN_PHRASE_LENGTH = 10
 UNCHECKED = {
-    # NVIDIA's driver and nvidia-smi.
+    # NVIDIA's driver, nvidia-smi and cuDNN.
     "CUDA_ERROR_", "CUDA_ERROR_NO_DEVICE", "_UNCORRECTABLE", "GPU is lost", "GPU requires reset",
-    "fallen off the bus", "Unable to determine the device handle for GPU",
+    "fallen off the bus", "Unable to determine the device handle for GPU", "DEVICE_ALLOCATION",
     # The C and C++ libraries, Python and our own runtime.
     "Broken pipe", "No route to host", "terminate called", "Fatal Python error", "can use none of them",
     # These are joined from several parts at run time.
@@ -62,6 +62,7 @@ ADDED = {
         "NCCL Last Error", "NCCL operation failed", "NCCL operation timed out", "Work timed out during finalize",
         "Multiple Ranks are using the same GPU",
     },
+    (2, 16): {"requires at least one CUDA device"},
 }  # fmt: skip
 """The phrases that are expected only from a version of torch on. Some versions before it may have them too."""
 REMOVED = {
@@ -104,6 +105,7 @@ def test_known_phrases_occur() -> None:
     sources = (
         "cuda/__init__.py",
         "distributed/checkpoint/api.py",
+        "distributed/distributed_c10d.py",
         "distributed/elastic/multiprocessing/errors/__init__.py",
     )
     texts = [*map(read_constants, libraries), *((TORCH / name).read_bytes() for name in sources)]
@@ -160,13 +162,13 @@ def test_cuda_errors_are_classified() -> None:
         "Hardware": (214, 220),
         "DeviceError": (46, 226, 702, 719, 999),
         "OutOfMemory": (2,),
-        "CodeError": (35, 209, 700, 710, 714, 715, 716, 718),
+        "CodeError": (35, 209, 222, 700, 710, 714, 715, 716, 718, 803, 804),
     }
     for expected, code in ((name, code) for name, numbers in codes.items() for code in numbers):
         message = f"CUDA error: {describe_code(describe, code)}"
         error = gpu_errors.find_gpu_error(message)
         assert error and error.kind.failure_class == expected, message
-        assert error.kind.is_sticky == (code not in (2, 35, 209)), message
+        assert error.kind.is_sticky == (code not in (2, 35, 209, 222, 803, 804)), message
 
 
 ABORTING_SCRIPT = """

@@ -27,6 +27,7 @@ from disttrain_runtime.distributed.group import Group, leave_group
 from disttrain_runtime.distributed.process_group import init_default_group
 from disttrain_runtime.errors import NoGpuError, PeerGoneError
 from disttrain_runtime.system.devices import count_visible_gpus
+from disttrain_runtime.system.gpu_errors import CPU_BUILD, explain_cuda_start
 from disttrain_runtime.torch_compat.c10d import HashStore, PrefixStore, Store, TCPStore
 from disttrain_runtime.torch_compat.groups import ATTACH_RECORDER
 
@@ -59,10 +60,21 @@ def check_gpus() -> None:
     """Raise NoGpuError if the pod has GPUs that torch cannot use."""
     if (num_gpus := count_visible_gpus(os.environ)) and not torch.cuda.is_available():
         raise NoGpuError(
-            f"this pod has {num_gpus} GPUs, but torch {torch.__version__} can use none of them. Check that the node's "
-            "libcuda.so.1 is on LD_LIBRARY_PATH and is new enough for this torch. To train on the CPU, set "
-            "CUDA_VISIBLE_DEVICES to -1 in spec.env"
+            f"this pod has {num_gpus} GPUs, but torch {torch.__version__} can use none of them: "
+            f"{_explain_unusable_gpus()}. To train on the CPU, set CUDA_VISIBLE_DEVICES to -1 in spec.env"
         )
+
+
+def _explain_unusable_gpus() -> str:
+    """Return the cause and the fix. `is_available` only warns of the cause, and the initialization raises it."""
+    if torch.version.cuda is None:
+        return f"{CPU_BUILD}. Use a build with CUDA"
+    reason = "CUDA reports no device"
+    try:
+        torch.cuda.init()
+    except Exception as error:
+        reason = str(error).partition("\n")[0]
+    return explain_cuda_start(reason, torch.version.cuda)
 
 
 def _get_default_device(rank_info: RankInfo) -> torch.device:

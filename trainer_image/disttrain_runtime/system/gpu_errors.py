@@ -10,7 +10,7 @@ from __future__ import annotations
 import re
 from dataclasses import dataclass
 
-from disttrain_contract.failures import FailureClass
+from disttrain_contract.failures import UNSUPPORTED_DRIVER, FailureClass
 
 
 @dataclass(frozen=True, slots=True)
@@ -22,6 +22,8 @@ class GpuErrorKind:
     advice: str = ""
     is_sticky: bool = False
     """The process cannot use its GPU any more, so its state is lost."""
+    may_hide_sticky: bool = False
+    """A library reports a sticky error of an earlier kernel in these words too."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -54,7 +56,8 @@ _KINDS = (
     GpuErrorKind(
         FailureClass.CODE,
         rf"{_CUDA}(?:device-side assert|illegal memory access|illegal instruction|misaligned address"
-        rf"|hardware stack error|invalid program counter)|{_XID}(?:13|31|43)\b",
+        rf"|hardware stack error|invalid program counter)|{_XID}(?:13|31|43)\b"
+        r"|block: \[[\d,]+\], thread: \[[\d,]+\] Assertion",
         "this is usually a bug, such as an index out of range. Set CUDA_LAUNCH_BLOCKING=1 to find the operation",
         is_sticky=True,
     ),
@@ -66,12 +69,13 @@ _KINDS = (
     ),
     GpuErrorKind(
         FailureClass.OOM,
-        rf"CUDA out of memory|{_CUDA}out of memory|CU(?:BLAS|DNN)_STATUS_ALLOC_FAILED|Failed to CUDA calloc",
+        rf"CUDA out of memory|{_CUDA}out of memory|Failed to CUDA [cm]alloc"
+        r"|\bCU[A-Z_]+_(?:ALLOC|DEVICE_ALLOCATION)_FAILED",
         "lower the batch size and accumulate gradients, or use mixed precision, activation checkpointing or sharding",
     ),
     GpuErrorKind(
         FailureClass.CODE,
-        r"CUDA driver version is insufficient|NVIDIA driver on your system is too old|no kernel image is available",
+        UNSUPPORTED_DRIVER.pattern,
         "use a build of torch that supports this GPU and its driver",
     ),
     GpuErrorKind(
@@ -98,6 +102,7 @@ _KINDS = (
         FailureClass.DEVICE,
         rf"{_NCCL}(?:unhandled (?:cuda|system)|internal) error|nccl(?:UnhandledCuda|System|Internal)Error",
     ),
+    GpuErrorKind(FailureClass.CODE, r"\bCU(?:BLAS|DNN|SOLVER|SPARSE)_STATUS_|cuFFT error: ", may_hide_sticky=True),
     GpuErrorKind(FailureClass.CODE, r"\bCUDA error: "),  # torch ends these messages with lines of general hints.
     GpuErrorKind(FailureClass.DEVICE, r"Aborting process on rank \d+ due to "),
 )
@@ -106,13 +111,33 @@ _HARMLESS = re.compile(r"NCCL INFO|^\s+raise ")
 _MISSING_DEVICE = re.compile(
     r"No CUDA GPUs are available|no CUDA-capable device is detected|CUDA_ERROR_NO_DEVICE|Found no NVIDIA driver"
     r"|CUDA driver initialization failed|CUDA unknown error|system not yet initialized|no GPUs found"
-    r"|(?<!\+cpu) can use none of them"  # `NoGpuError`, unless torch was built without CUDA.
+    r"|requires at least one CUDA device|can use none of them"  # The last one is `NoGpuError`.
 )
+CPU_BUILD = "this torch was built without CUDA"
 
 
 def reports_missing_device(message: str) -> bool:
     """Return whether CUDA has found no usable GPU. That is the node's fault only if the pod was given one."""
-    return _MISSING_DEVICE.search(message) is not None
+    is_image_at_fault = CPU_BUILD in message or UNSUPPORTED_DRIVER.search(message) is not None
+    return _MISSING_DEVICE.search(message) is not None and not is_image_at_fault
+
+
+def explain_cuda_start(error: str, cuda_version: str) -> str:
+    """Return the cause and the fix for the error with which a build of torch for `cuda_version` has failed to start."""
+    if match := re.search(r"too old \(found version (\d+)\)", error):
+        major, minor = divmod(int(match[1]) // 10, 100)  # CUDA 12.8 is 12080.
+        return (
+            f"the NVIDIA driver is too old. It supports CUDA {major}.{minor}, and this torch was built for CUDA "
+            f"{cuda_version}. Use a build of torch for CUDA {major}, or nodes with a newer driver"
+        )
+    fix = "Check that the node's libcuda.so.1 is on LD_LIBRARY_PATH, and that it supports CUDA"
+    return f"{error[:_MAX_LINE].rstrip('. ')}. {fix} {cuda_version}"
+
+
+def find_driver_warning(output: str) -> GpuError | None:
+    """Return torch's warning that it does not support the driver. Later errors only say that there is no GPU."""
+    lines = (line.partition("Warning: CUDA initialization: ")[2] for line in output.splitlines())
+    return find_gpu_error("\n".join(filter(UNSUPPORTED_DRIVER.search, lines)))
 
 
 def find_gpu_error(text: str) -> GpuError | None:

@@ -18,7 +18,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 from datetime import datetime, timedelta
 
-from disttrain_contract.failures import FailureClass
+from disttrain_contract.failures import UNSUPPORTED_DRIVER, FailureClass
 from disttrain_contract.messages import MAX_SUSPECTS, Progress
 from disttrain_contract.step_times import LENIENT, MIN_EXCESS
 from disttrain_operator.core import admission
@@ -117,6 +117,8 @@ def _has_control(observed: ObservedJob, cause: MemberFailure, suspects: Sequence
     nodes = {pod.node or pod.uid for pod in suspects}
     others = [pod for pod in group.member_pods(observed).values() if (pod.node or pod.uid) not in nodes]
     if len(nodes) != 1 or not others or cause.failure_class is FailureClass.OUTAGE:
+        return False
+    if UNSUPPORTED_DRIVER.search(cause.message):  # The node is unfit only for this image.
         return False
     earlier = (each for each in observed.job.status.node_failures if each.failure_class is cause.failure_class)
     if any(each.evidence is Evidence.WITHDRAWN for each in earlier):  # This fault is known to follow the job.

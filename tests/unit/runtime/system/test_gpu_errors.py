@@ -6,6 +6,8 @@ A comment names the GitHub issue that has the message. The others follow NVIDIA'
 from __future__ import annotations
 
 import signal
+import sys
+from unittest.mock import MagicMock
 
 import pytest
 
@@ -30,6 +32,11 @@ UNHANDLED = NCCL.format("unhandled cuda error", "ncclUnhandledCudaError: Call to
 INTERNAL = NCCL.format("internal error", "ncclInternalError: Internal check failed.")
 DEFAULT_BACKEND = (
     "NCCL AllReduce failed: unhandled system error (run with NCCL_DEBUG=INFO for details) \nNCCL Last Error: "
+)
+LIBRARY_ERRORS = (
+    "CUDA error: CUBLAS_STATUS_EXECUTION_FAILED when calling `cublasGemmEx( handle, opa, opb, m, n, k)`",
+    "cuDNN error: CUDNN_STATUS_EXECUTION_FAILED",
+    "cuFFT error: CUFFT_INTERNAL_ERROR",
 )
 MESSAGES = {
     "Hardware": [
@@ -72,7 +79,16 @@ MESSAGES = {
         "NCCL operation timed out",
         "Work timed out during finalize",
     ],
-    "OutOfMemory": [OOM, "CUDA error: out of memory" + HINTS, UNHANDLED + "Cuda failure 2 'out of memory'"],
+    "OutOfMemory": [
+        OOM,
+        "CUDA error: out of memory" + HINTS,
+        UNHANDLED + "Cuda failure 2 'out of memory'",
+        UNHANDLED + "Failed to CUDA malloc 10485760 bytes",
+        UNHANDLED + "Failed to CUDA calloc async 608 bytes",
+        "cuFFT error: CUFFT_ALLOC_FAILED",
+        "cusolver error: CUSOLVER_STATUS_ALLOC_FAILED, when calling `cusolverDnCreate(handle)`",
+        "cuDNN error: CUDNN_STATUS_INTERNAL_ERROR_DEVICE_ALLOCATION_FAILED",
+    ],
 }
 
 
@@ -130,6 +146,45 @@ def test_hardware_fault_explains_later_errors() -> None:
 def test_shared_gpu_gets_advice(cause: str) -> None:
     message = f"Failed to initialize NCCL communicator: invalid usage \nNCCL Last Error: {cause}"
     assert "the GPU of its LOCAL_RANK" in classify(format_traceback(message)).message
+
+
+@pytest.fixture
+def cuda(monkeypatch: pytest.MonkeyPatch) -> MagicMock:
+    monkeypatch.setitem(sys.modules, "torch", torch := MagicMock())
+    torch.cuda.is_current_stream_capturing.return_value = False
+    return torch.cuda
+
+
+@pytest.mark.parametrize("message", LIBRARY_ERRORS)
+@pytest.mark.parametrize(
+    ("state", "expected", "is_lost"),
+    [
+        (None, "CodeError", False),
+        ("CUDA error: operation not permitted when stream is capturing", "CodeError", False),
+        ("CUDA error: device-side assert triggered", "CodeError", True),
+        ("CUDA error: unspecified launch failure", "DeviceError", True),
+        (ECC, "Hardware", True),
+    ],
+)
+def test_context_explains_error_of_library(
+    cuda: MagicMock, message: str, state: str | None, expected: str, is_lost: bool
+) -> None:
+    cuda.current_stream().query.side_effect = state and RuntimeError(state + HINTS)
+    failure = classify_failure(error := RuntimeError(message))
+    assert (failure.failure_class, is_device_lost(error)) == (expected, is_lost)
+    assert (state if is_lost else message) in failure.message
+
+
+@pytest.mark.parametrize(("message", "has_context"), [(LIBRARY_ERRORS[0], False), ("bad shape", True), (OOM, True)])
+def test_context_is_not_tested_without_need(cuda: MagicMock, message: str, has_context: bool) -> None:
+    cuda.is_initialized.return_value = has_context
+    assert not is_device_lost(RuntimeError(message)) and not cuda.current_stream.called
+
+
+@pytest.mark.parametrize("message", LIBRARY_ERRORS)
+def test_kernel_assertion_explains_error_of_library(message: str) -> None:
+    assertion = "Indexing.cu:1515: indexSelectLargeIndex: block: [3,0,0], thread: [96,0,0] Assertion `i < size` failed."
+    assert "index out of range" in classify(f"{assertion}\n{format_traceback(message)}").message
 
 
 def test_out_of_memory_gets_advice() -> None:

@@ -20,7 +20,7 @@ from disttrain_runtime.agent.diagnosis.torchrun import PEER_FAILURE, find_first_
 from disttrain_runtime.agent.diagnosis.tracebacks import ParsedTraceback, find_last_traceback, strip_progress_bars
 from disttrain_runtime.errors import FAILED
 from disttrain_runtime.rank.heartbeat import LAST_STACK_SIGNAL, ExitState
-from disttrain_runtime.system.gpu_errors import GpuError, find_gpu_error
+from disttrain_runtime.system.gpu_errors import GpuError, find_driver_warning, find_gpu_error, reports_missing_device
 from disttrain_runtime.system.outages import classify_external_error, find_external_cause
 from disttrain_runtime.system.wording import choose_wording
 
@@ -195,6 +195,8 @@ def _find_gpu_error(
     """Return the GPU error that ended the program, but none that it has logged and survived."""
     if rank_exit.status in _SILENT_STATUSES:
         return None
+    if reports_missing_device(last_line) and (warning := find_driver_warning(rank_exit.stderr)) is not None:
+        return warning
     last = find_gpu_error(abort.text if abort else "") or find_gpu_error(trace.full_message if trace else last_line)
     is_aborted = abort is not None or _exit_code(rank_exit.status) == _ABORTED
     if last is not None and last.kind.is_sticky:
