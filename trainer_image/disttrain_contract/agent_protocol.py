@@ -214,6 +214,8 @@ class Report:
     """None for a task, and for a command without instrumentation."""
     fork_server_error: str | None = None
     """Why this pod cannot fork ranks at the moment, which makes its restarts slow."""
+    device_fault: str | None = None
+    """Set if the driver says that one of the pod's GPUs is faulty, and the ranks have made no step since then."""
     preparation: Preparation | None = None
     """Set until the job's source and packages are ready. Such a pod cannot take an assignment."""
     source: SourceVersion | None = None

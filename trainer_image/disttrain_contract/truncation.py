@@ -131,6 +131,7 @@ def _truncate_agent_errors(report: Report) -> Report:
         results = preflight.results[:MAX_ROUNDS]
         results = tuple(replace(r, message=r.message[:MAX_FINDING], model=r.model[:MAX_METRIC_NAME]) for r in results)
         report = replace(report, preflight=replace(preflight, check=preflight.check[:MAX_DIGEST], results=results))
+    report = replace(report, device_fault=report.device_fault and report.device_fault[:MAX_AGENT_ERROR])
     return replace(report, fork_server_error=error and error[:MAX_AGENT_ERROR])
 
 

@@ -862,6 +862,8 @@ class Pod:
     """A message if an eviction or preemption has begun. The pod may still be saving a checkpoint."""
     node_at_fault: bool = False
     """Whether the pod is lost because its node is unreachable, rejected it, or has not completed its deletion."""
+    device_fault: str | None = None
+    """A message if Kubernetes reports one of the trainer's devices as unhealthy."""
     waiting: PodWait | None = None
     """Set while the container cannot start."""
     waiting_seconds: float = 0.0

@@ -28,6 +28,7 @@ from disttrain_operator.core.actions import Action, Assign, CreateClaim, CreateS
 from disttrain_operator.core.conditions import ConditionType, WarningType
 from disttrain_operator.core.diagnosis import (
     bugs,
+    devices,
     evidence,
     failure,
     fallback,
@@ -182,7 +183,8 @@ def _recover(observed: ObservedJob, now: datetime) -> Plan | None:
         # Stalls and timeouts are acted on when the volume responds, if they still hold.
         return _respond_to_hung_mount(observed, now)
     if isinstance(result := finding or findings.respond_to_straggler(observed, now), MemberFailure):
-        return restart.restart_or_fail(observed, result, _find_pods_to_replace(observed, ()), now)
+        cause = devices.explain_failure(observed, result)
+        return restart.restart_or_fail(observed, cause, _find_pods_to_replace(observed, ()), now)
     return result or _check_method(observed, now)
 
 
@@ -208,10 +210,11 @@ def _check_method(observed: ObservedJob, now: datetime) -> Plan | None:
     if update.is_pending(observed, status, now):  # The next method would give up the snapshot.
         return finish.fail(observed, status, now, update.FAILED, update.describe_failure(obstacle))
     pods = list(group.member_pods(observed).values())
-    if pods and any(each.failure_class in LINK_CLASSES for each in status.occurrences):
-        # The ranks have waited for each other before, so the link is more likely the cause than the snapshot.
-        cause = MemberFailure.from_pod(pods[-1], FailureClass.NETWORK, obstacle)
-        return restart.restart_or_fail(observed, cause, _find_pods_to_replace(observed, ()), now)
+    if pods:
+        # A faulty device is more likely the cause than the snapshot. So is a link, if the ranks have waited before.
+        cause = devices.explain_failure(observed, MemberFailure.from_pod(pods[-1], FailureClass.NETWORK, obstacle))
+        if cause.node_at_fault or any(each.failure_class in LINK_CLASSES for each in status.occurrences):
+            return restart.restart_or_fail(observed, cause, _find_pods_to_replace(observed, ()), now)
     return restart.fall_back(observed, method, obstacle, _find_pods_to_replace(observed, ()), now)
 
 
@@ -346,7 +349,7 @@ def _handle_failures(observed: ObservedJob, failures: tuple[MemberFailure, ...],
             return _wait_without_writing(observed, running, cause, now) or _wait_for(observed, running, cause, now)
     if awaited := failure.find_last_saving_members(observed) or _find_members_to_compare(observed, cause):
         return _wait_for(observed, awaited, cause, now)
-    cause = hangs.explain_timeout(observed, cause)
+    cause = devices.explain_failure(observed, hangs.explain_timeout(observed, cause))
     return restart.restart_or_fail(observed, cause, _find_pods_to_replace(observed, failures), now)
 
 

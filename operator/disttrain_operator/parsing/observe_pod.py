@@ -81,6 +81,7 @@ def parse_pod(obj: Raw) -> Pod:
         lost=_describe_loss(name, status),
         disrupted=_describe_disruption(name, status),
         node_at_fault="deletionTimestamp" not in meta and (_is_node_unreachable(status) or _was_rejected(status)),
+        device_fault=_describe_device_fault(status),
         scheduled_at=parse_time(_get_true_condition(status, "PodScheduled").get("lastTransitionTime")),
         waiting=classify_wait(*waiting) if waiting is not None else None,
         lacks_sandbox=waiting is None and _lacks_sandbox(status),
@@ -127,6 +128,17 @@ def _parse_number(value: object) -> int | None:
 
 def _get_trainer_status(status: Raw) -> Raw:
     return next((c for c in raw.objects(status, "containerStatuses") if c.get("name") == names.CONTAINER), {})
+
+
+def _describe_device_fault(status: Raw) -> str | None:
+    """The kubelet copies the health of each device from its device plugin or DRA driver."""
+    for resource in raw.objects(_get_trainer_status(status), "allocatedResourcesStatus"):
+        for device in raw.objects(resource, "resources"):
+            if device.get("health") == "Unhealthy":
+                name = f"{raw.text(device, 'resourceID')} ({raw.text(resource, 'name')})"
+                detail = f": {message}" if (message := raw.text(device, "message")) else ""
+                return f"Kubernetes reports device {name} as unhealthy{detail}"[:MAX_MESSAGE]
+    return None
 
 
 def _read_image_digest(container: Raw) -> str | None:

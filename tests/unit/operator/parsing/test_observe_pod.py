@@ -280,3 +280,23 @@ def test_pod_can_outlive_trainer_container() -> None:
     assert parse_pod(make_raw_pod(phase="Running", container=ended(0))).outlives_trainer
     assert not parse_pod(make_raw_pod(phase="Succeeded", container=ended(0))).outlives_trainer
     assert not parse_pod(make_raw_pod(phase="Running", container={"running": {}})).outlives_trainer
+
+
+@pytest.mark.parametrize(
+    ("device", "expected"),
+    [
+        ({"health": "Healthy"}, None),
+        ({"health": "Unknown"}, None),
+        ({"health": "Unhealthy"}, "Kubernetes reports device GPU-b (nvidia.com/gpu) as unhealthy"),
+        (
+            {"health": "Unhealthy", "message": "ECC"},
+            "Kubernetes reports device GPU-b (nvidia.com/gpu) as unhealthy: ECC",
+        ),
+    ],
+)
+def test_device_health(device: dict[str, str], expected: str | None) -> None:
+    pod = make_raw_pod()
+    devices = [{"resourceID": "GPU-a", "health": "Healthy"}, {"resourceID": "GPU-b", **device}]
+    allocated = [{"name": "nvidia.com/gpu", "resources": devices}]
+    pod["status"]["containerStatuses"] = [{"name": "trainer", "allocatedResourcesStatus": allocated}]
+    assert parse_pod(pod).device_fault == expected
