@@ -91,6 +91,11 @@ class CompletenessGuard:
         """Set `Lineage.hyperparameters`."""
         self.lineage = replace(self.lineage, hyperparameters=values)
 
+    @property
+    def restored_hyperparameters(self) -> Mapping[str, str]:
+        """The `Lineage.hyperparameters` of the restored state."""
+        return self._restored.hyperparameters
+
     def postpone_recent_edits(self) -> None:
         """Keep the restored numbers of the files that have changed while this process began, for the next start."""
         old, new = self._restored.input_files, self.lineage.input_files

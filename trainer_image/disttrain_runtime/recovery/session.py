@@ -525,6 +525,11 @@ class TrainingSession:
         """Whether edits of files explain all hyperparameters that differ from those of the restored state."""
         return self._guard.has_edited_settings(self._state.restored_lineage)
 
+    @property
+    def restored_hyperparameters(self) -> Mapping[str, str]:
+        """The settings that the process which has saved the restored state has passed to `record_hyperparameters`."""
+        return self._guard.restored_hyperparameters
+
     def record_hyperparameters(self, values: Mapping[str, str]) -> None:
         """Record the settings of a framework's new optimizers before `restore`, and those in effect after it."""
         if not self.has_edited_settings:

@@ -210,7 +210,7 @@ def test_restored_servers_follow_current_learning_rate() -> None:
             strategy.join(Group(0, 1, CPU))
             strategy.broadcast_initial_state()
         new.load_state_dict(old.state_dict(), {})
-        new.reapply_hyperparameters(4)
+        new.reapply_hyperparameters(4, old.state.hyperparameters)
         assert new.learning_rate == 0.01
 
 

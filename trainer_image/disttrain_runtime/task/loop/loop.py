@@ -37,7 +37,6 @@ from disttrain_runtime.recovery.client import (
     TrainingCall,
     get_saved_world_size,
     has_optimizers,
-    is_from_memory,
 )
 from disttrain_runtime.recovery.data.attributes import LoaderAttributes
 from disttrain_runtime.recovery.session import TrainingSession
@@ -177,9 +176,11 @@ class TaskTrainer:
             self._state.call_after_load(lambda: session.track_state(self._state.build_roots()))
         else:
             session.track_state(self._state.build_roots())
+        session.record_hyperparameters(strategy.state.hyperparameters)
         session.restore()
-        if not (is_new or is_from_memory(start)):
-            strategy.reapply_hyperparameters(start.step)
+        if strategy.reapply_hyperparameters(start.step, session.restored_hyperparameters):
+            session.report_edit("the optimizer's new settings")
+            session.status.log("training continues with the new settings of the optimizer and its schedule")
         self._report_limits(get_saved_world_size(start) if 0 < start.step < self._task.total_steps else None)
         self.monitor.begin()
 

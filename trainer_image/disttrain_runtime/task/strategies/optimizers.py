@@ -27,6 +27,7 @@ from disttrain_runtime.task.strategies.combined_optimizer import (
 )
 from disttrain_runtime.task.strategies.parallel.dtensor import select_local
 from disttrain_runtime.torch_compat.optimizers import ORTHOGONALIZE, STEP_COUNTERS
+from disttrain_runtime.training_calls.hyperparameters import apply_hyperparameters, read_hyperparameters
 
 
 def build_optimizer(task: Task, parameters: Sequence[nn.Parameter]) -> tuple[Optimizer, LRScheduler | None]:
@@ -115,13 +116,14 @@ def create_optimizer(task: Task, parameters: Sequence[nn.Parameter]) -> Optimize
 
 
 def reapply_hyperparameters(
-    task: Task, parameters: Sequence[nn.Parameter], optimizer: Optimizer, schedule: LRScheduler | None, finished: int
+    task: Task,
+    parameters: Sequence[nn.Parameter],
+    optimizer: Optimizer,
+    schedule: LRScheduler | None,
+    finished: int,
+    earlier: Mapping[str, str],
 ) -> bool:
-    """Make a restored optimizer and schedule follow the task's current arguments.
-
-    A checkpoint contains the hyperparameters of the run that wrote it. If the job now has more epochs, for example, the
-    restored cosine schedule would rise again after its old end. If the task's schedule differs from the restored one,
-    it is advanced to the restored step and replaces it.
+    """Make a restored optimizer and schedule follow the task's current arguments, and return whether any had changed.
 
     Args:
         task: The task with the current arguments.
@@ -129,15 +131,39 @@ def reapply_hyperparameters(
         optimizer: The restored optimizer, which is updated in place.
         schedule: The restored schedule, which is updated in place.
         finished: Number of completed steps.
-
-    Returns:
-        Whether anything changed.
+        earlier: The result of `read_hyperparameters` for the new optimizer of the run that has saved the state. It is
+            empty in a state of 0.7.0 or earlier.
     """
-    if not finished or any(map(takes_metric, list_schedules(schedule))):  # Past metrics cannot be replayed.
+    if not finished:
         return False
     new_optimizer, new_schedule = build_optimizer(task, parameters)
+    optimizers, schedules = list_optimizers(optimizer), list_schedules(schedule)
+    new = read_hyperparameters(list_optimizers(new_optimizer))
+    if not earlier and schedule is None:  # Without a schedule, the restored values are the initial ones.
+        earlier = read_hyperparameters(optimizers)
+    edits = {name: value for name, value in new.items() if earlier.get(name, value) != value}
+    rates = {name: value for name, value in edits.items() if name.endswith(".lr")}
+    apply_hyperparameters(optimizers, earlier, {name: edits[name] for name in edits.keys() - rates})
+    can_replay = not any(map(takes_metric, schedules))  # Past metrics are not known.
+    if can_replay and _replay(optimizer, schedule, new_optimizer, new_schedule, finished):
+        return True
+    apply_hyperparameters(optimizers, earlier, rates, schedules)
+    return bool(edits)
+
+
+def _replay(
+    optimizer: Optimizer,
+    schedule: LRScheduler | None,
+    new_optimizer: Optimizer,
+    new_schedule: LRScheduler | None,
+    finished: int,
+) -> bool:
+    """Advance a new schedule to the restored step and let it replace the restored one, if they differ.
+
+    If the job now has more epochs, for example, the restored cosine schedule would rise again after its old end.
+    """
     if schedule is None or new_schedule is None:
-        return _copy_learning_rates(optimizer, new_optimizer)
+        return False
     initial = _flatten_values(new_schedule.state_dict())
     initial_groups = [dict(group) for group in new_optimizer.param_groups]
     with warnings.catch_warnings():
@@ -169,16 +195,6 @@ def reapply_hyperparameters(
         } - {"params"}
         group.update({k: new_group[k] for k in scheduled})
     return True
-
-
-def _copy_learning_rates(optimizer: Optimizer, source: Optimizer) -> bool:
-    """Copy the learning rates of `source`, and return whether any changed."""
-    changed = False
-    for group, new_group in zip(optimizer.param_groups, source.param_groups, strict=True):
-        if "lr" in new_group and float(group["lr"]) != float(new_group["lr"]):
-            group["lr"] = new_group["lr"]
-            changed = True
-    return changed
 
 
 def _flatten_values(state: Any, path: str = "") -> dict[str, str]:

@@ -11,7 +11,6 @@ methods have them less often, and have no message in flight and no thread runnin
 
 from __future__ import annotations
 
-import logging
 import zlib
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
@@ -55,7 +54,6 @@ from disttrain_runtime.torch_compat.pytree import tree_map_only
 
 __all__ = ["DataParallelInfo", "StepLimit", "Strategy"]
 
-logger = logging.getLogger(__name__)
 
 RANK_KEY_PREFIX = "rank_"
 """Prefix of the checkpoint keys, one per rank, that hold rank-local state."""
@@ -267,15 +265,14 @@ class Strategy:
             None if self.privacy is None else self.privacy.begin(config, step, has_extra_state=bool(self.extra_state))
         )
 
-    def reapply_hyperparameters(self, finished: int) -> None:
-        """Make the learning rate follow the task's current arguments after a checkpoint of this step was loaded."""
-        if reapply_hyperparameters(
-            self.task, list(self.model.parameters()), self.optimizer, self.state.schedule, finished
-        ):
-            logger.warning(
-                "The task's arguments differ from those of the run that wrote the checkpoint. "
-                "The learning rate follows the current arguments."
-            )
+    def reapply_hyperparameters(self, finished: int, earlier: Mapping[str, str]) -> bool:
+        """Apply the task's current arguments to a restored state, given the `hyperparameters` of its run.
+
+        Returns:
+            Whether any setting of the optimizer or of the schedule had changed.
+        """
+        parameters = list(self.model.parameters())
+        return reapply_hyperparameters(self.task, parameters, self.optimizer, self.state.schedule, finished, earlier)
 
     def _make_synchronizer(self, shard: ModelShard) -> Synchronizer:
         is_reduced = self.plan.reduces_gradients

@@ -33,6 +33,7 @@ from disttrain_runtime.task.strategies.parallel.dtensor import (
 )
 from disttrain_runtime.task.strategies.parallel.shard import ModelShard, unwrap_compiled
 from disttrain_runtime.task.strategies.precision import Precision
+from disttrain_runtime.training_calls.hyperparameters import read_hyperparameters
 
 MODEL = "model"
 OPTIMIZER = "optimizer"
@@ -46,6 +47,8 @@ class TrainState:
         self.shard = shard
         self.precision = precision
         self.optimizer, self.schedule = build_optimizer(task, list(shard.model.parameters()))
+        self.hyperparameters = read_hyperparameters(list_optimizers(self.optimizer))
+        """The settings with which the task creates its optimizer."""
         self.metric_schedules = [schedule for schedule in list_schedules(self.schedule) if takes_metric(schedule)]
         self.step_schedules = [schedule for schedule in list_schedules(self.schedule) if not takes_metric(schedule)]
         self.needs_whole_matrices = needs_whole_matrices(self.optimizer)

@@ -63,7 +63,7 @@ def test_restored_cosine_follows_current_length(steps: int) -> None:
 
     restored, expected = cosine(steps), advance(cosine(steps), 4)
     restored.load_state_dict(advance(cosine(4), 4).state_dict(), {})
-    restored.reapply_hyperparameters(4)
+    restored.reapply_hyperparameters(4, cosine(4).state.hyperparameters)
     assert restored.learning_rate == expected.learning_rate
     assert advance(restored, 2).learning_rate == advance(expected, 2).learning_rate
 
@@ -74,15 +74,27 @@ def test_restored_cycle_follows_current_bounds() -> None:
 
     restored = cycle(0.01)
     restored.load_state_dict(advance(cycle(0.1), 4).state_dict(), {})
-    restored.reapply_hyperparameters(4)
+    restored.reapply_hyperparameters(4, cycle(0.1).state.hyperparameters)
     assert advance(restored, 2).learning_rate == pytest.approx(advance(cycle(0.01), 6).learning_rate)
 
 
-def test_restored_optimizer_follows_current_learning_rate() -> None:
-    restored = build_strategy(optimizer=partial(SGD, lr=0.01))
-    restored.load_state_dict(build_strategy(optimizer=partial(SGD, lr=0.1)).state_dict(), {})
-    restored.reapply_hyperparameters(4)
-    assert restored.learning_rate == 0.01
+@pytest.mark.parametrize("has_record", [True, False])
+def test_restored_optimizer_follows_current_settings(has_record: bool) -> None:
+    old = build_strategy(optimizer=partial(SGD, lr=0.1))
+    restored = build_strategy(optimizer=partial(SGD, lr=0.01, weight_decay=0.5))
+    restored.load_state_dict(old.state_dict(), {})
+    assert restored.reapply_hyperparameters(4, old.state.hyperparameters if has_record else {})
+    assert (restored.learning_rate, restored.optimizer.param_groups[0]["weight_decay"]) == (0.01, 0.5)
+
+
+@pytest.mark.parametrize("schedule", [None, lr_scheduler.ReduceLROnPlateau])
+@pytest.mark.parametrize("rate", [0.1, 0.4])
+def test_rate_that_training_has_lowered_keeps_its_factor(schedule: Any, rate: float) -> None:
+    old, restored = (build_strategy(optimizer=partial(SGD, lr=lr), schedule=schedule) for lr in (0.1, rate))
+    old.optimizer.param_groups[0]["lr"] /= 10
+    restored.load_state_dict(old.state_dict(), {})
+    assert restored.reapply_hyperparameters(4, old.state.hyperparameters) == (rate != 0.1)
+    assert restored.learning_rate == pytest.approx(rate / 10)
 
 
 def test_unchanged_sequential_schedule_is_not_replayed() -> None:
@@ -97,5 +109,5 @@ def test_unchanged_sequential_schedule_is_not_replayed() -> None:
         return lr_scheduler.SequentialLR(optimizer, [warm_up, decay], milestones=[2])
 
     strategy = advance(build_strategy(schedule=schedule), 5)
-    strategy.reapply_hyperparameters(10**9)
+    strategy.reapply_hyperparameters(10**9, strategy.state.hyperparameters)
     assert strategy.state.schedule.last_epoch == 5
