@@ -33,6 +33,7 @@ from disttrain_contract.topology import master_port
 from disttrain_runtime.agent import state_machine as sm
 from disttrain_runtime.agent.command.controller import CommandCallbacks, CommandController
 from disttrain_runtime.agent.diagnosis.classify import RankExit, classify_exit
+from disttrain_runtime.agent.gpu_health import GpuHealth
 from disttrain_runtime.agent.launching.host_network import build_interface_env, reserve_port_block
 from disttrain_runtime.agent.launching.launch import RankSpec, find_interpreter, get_job_directory
 from disttrain_runtime.agent.preflight import PreflightRunner
@@ -179,6 +180,9 @@ class App:
         self._transfers = SnapshotTransfers(self._snapshot_memory, self._starter.evictor.save, self._notify_operator)
         self._starter.use_program(self._command.program)
         self._watchdog = self._create_watchdog(has_gpus=gpus > 0)
+        self._gpu_health = GpuHealth(
+            environment, self._supervisor.spare, lambda: self._watchdog.stepped_at, self._notify_operator
+        )
         if not self._config.standalone:
             self._client = self._create_client()
 
@@ -203,7 +207,7 @@ class App:
         )
         report = replace(report, snapshot_port=self._transfers.port, transfer=self._transfers.result)
         report = replace(report, preflight=self._preflight.report, previous_step=self._previous_step)
-        report = replace(report, stored_step=self._starter.evictor.stored_step)
+        report = replace(report, stored_step=self._starter.evictor.stored_step, device_fault=self._gpu_health.fault)
         report = self._storage.complete_report(report)
         if self._activity is not None:
             activity = self._activity.describe(report, self._watchdog.stepped_at, self._loop.time())
@@ -401,6 +405,7 @@ class App:
         failure = self._agent.failure
         if failure is not None and failure != before.failure:
             log_failure(failure)
+            self._gpu_health.check(("failure", self._agent.incarnation))
             self._pause_at_failure = self._watchdog.find_last_pause()
         self._supervisor.wait_for_descendants = self._agent.graceful and not self._runs_task
         if self._agent.graceful and not self._agent.killed and self._agent.stop_reason is sm.StopReason.STOP:
@@ -452,6 +457,7 @@ class App:
         match action:
             case sm.StartRanks(members, group_rank):
                 self._last_group = (members, group_rank)
+                self._gpu_health.check(("start", members.incarnation))
                 self._storage.begin_start()
                 self._exited_step = 0
                 self._activity = ActivityLog(self._loop.time())
@@ -618,6 +624,8 @@ class App:
         self._handle(sm.RankModeChanged(local_rank, takes_snapshots))
 
     def _on_stall(self) -> None:
+        if (stall := self._watchdog.stall) is not None:
+            self._gpu_health.check(("stall", self._agent.incarnation, stall.step))
         self._activity = self._activity and self._activity.with_stall(self._watchdog.stall, self._loop.time())
         self._notify_operator()
 

@@ -8,14 +8,9 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import os
-import signal
 import socket
-import subprocess
 from collections.abc import Callable, Mapping
-from contextlib import suppress
 from dataclasses import replace
-from functools import partial
 
 from disttrain_contract.agent_protocol import Assignment, Membership
 from disttrain_contract.decode import build, parse_object
@@ -28,12 +23,11 @@ from disttrain_contract.preflight import (
     find_worst,
 )
 from disttrain_contract.topology import rank_env
-from disttrain_runtime.agent.launching.execute import detach_popen
+from disttrain_runtime.agent.launching.execute import read_output
 from disttrain_runtime.agent.launching.host_network import bind_port
 from disttrain_runtime.agent.launching.launch import build_default_environment
 from disttrain_runtime.system.devices import add_driver_path, count_visible_gpus
 from disttrain_runtime.system.memory import MemoryMonitor
-from disttrain_runtime.system.process import kill_on_parent_exit, set_oom_preference
 
 logger = logging.getLogger(__name__)
 
@@ -127,7 +121,7 @@ class PreflightRunner:
         return find_worst(results)
 
     async def _run_process(self, position: Mapping[str, str]) -> PreflightResult:
-        output = await _read_output([self._interpreter, "-m", PREFLIGHT_MODULE], {**self._environment, **position})
+        output = await read_output([self._interpreter, "-m", PREFLIGHT_MODULE], {**self._environment, **position})
         lines = output.strip().splitlines() or ["no output"]
         if line := next((line for line in lines if line.startswith(RESULT_PREFIX)), None):
             result = build(PreflightResult, parse_object(line.removeprefix(RESULT_PREFIX)))
@@ -140,25 +134,3 @@ class PreflightRunner:
         logger.warning("output of the preflight check:\n%s", "\n".join(lines[-_LOGGED_LINES:]))
         device = f"GPU {position['LOCAL_RANK']}: " if self._gpus else ""
         return replace(result, message=device + result.message)
-
-
-async def _read_output(argv: list[str], environment: Mapping[str, str]) -> str:
-    """Run a program, and kill it if cancelled. asyncio's subprocesses would compete with `Supervisor` to reap it."""
-    process = subprocess.Popen(
-        argv,
-        env=environment,
-        stdin=subprocess.DEVNULL,
-        stdout=subprocess.PIPE,
-        stderr=subprocess.STDOUT,
-        preexec_fn=partial(kill_on_parent_exit, os.getpid()),
-    )
-    pid = detach_popen(process)
-    set_oom_preference(pid)
-    reader = asyncio.StreamReader()
-    try:
-        await asyncio.get_running_loop().connect_read_pipe(lambda: asyncio.StreamReaderProtocol(reader), process.stdout)
-        return (await reader.read()).decode(errors="replace")
-    except asyncio.CancelledError:
-        with suppress(ProcessLookupError):
-            os.kill(pid, signal.SIGKILL)
-        raise

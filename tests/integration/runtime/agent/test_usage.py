@@ -14,6 +14,7 @@ from disttrain.sdk.job import Worker
 from disttrain.sdk.usage import collect_usage, describe_usage
 from disttrain_contract.usage import MODULE
 from disttrain_runtime.agent.usage import is_gpu_selected
+from support.fakes.nvidia_libraries import compile_library
 
 WORKER = Worker({
     "metadata": {"name": "job-0"},
@@ -53,9 +54,7 @@ def test_descendants_are_measured(measure):
 
 
 def test_only_own_gpus_are_shown(measure, tmp_path, monkeypatch):
-    compiler = [os.environ.get("CXX", "g++"), "-shared", "-fPIC", "-xc++", "-", "-o", tmp_path / "libnvidia-ml.so.1"]
-    subprocess.run(compiler, input=DRIVER, text=True, check=True)
-    monkeypatch.setenv("LD_LIBRARY_PATH", str(tmp_path), prepend=os.pathsep)
+    monkeypatch.setenv("LD_LIBRARY_PATH", compile_library(DRIVER, tmp_path / "libnvidia-ml.so.1")["LD_LIBRARY_PATH"])
     lines = describe_usage(WORKER, collect_usage([WORKER], measure)["job-0"])
     assert lines[1:] == ["GPU 0: 97%, memory 2.00 of 80 GiB", "GPU 1: memory 3.00 of 80 GiB"]
 

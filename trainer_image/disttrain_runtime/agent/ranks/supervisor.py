@@ -60,6 +60,7 @@ class Supervisor:
         """The orphans that the parked command had left before it was parked."""
         self._retired_fork_servers: list[ForkServerClient] = []
         self._snapshot_memory = snapshot_memory
+        self._spared: set[int] = set()
         self._cleanup_began = 0.0
         self._unkillable: set[int] = set()
         """The orphans that have outlasted `ORPHAN_SECONDS`. They do not delay later starts."""
@@ -94,6 +95,10 @@ class Supervisor:
         """Kill a parked process, unless it has been reaped. The processes that it leaves behind count as orphans."""
         if command.pid in self._parked:
             command.kill()
+
+    def spare(self, pid: int) -> None:
+        """Keep `kill_orphans` from killing or waiting for a child that the agent has started for its own use."""
+        self._spared.add(pid)
 
     def is_supervised(self, rank: RankProcess) -> bool:
         """Return whether a rank, or a descendant for which the supervisor waits, still exists."""
@@ -226,9 +231,9 @@ class Supervisor:
         """
         if not self._init or self._ranks:
             return True
-        spared = kill_processes(self._list_leftovers)
-        trackers = list(filter(is_resource_tracker, spared))
-        leftovers = set(self._list_leftovers()) - spared
+        cleaners = kill_processes(self._list_leftovers)
+        trackers = list(filter(is_resource_tracker, cleaners))
+        leftovers = set(self._list_leftovers()) - cleaners
         killed, now = leftovers - self._unkillable, self._loop.time()
         began = self._cleanup_began = self._cleanup_began or now
         if (killed and now < began + ORPHAN_SECONDS) or (trackers and now < began + TRACKER_SECONDS):
@@ -251,7 +256,7 @@ class Supervisor:
 
     def _list_leftovers(self) -> list[int]:
         """Return the descendants that belong to no fork server or parked command."""
-        known = {self._fork_server.pid if self._fork_server is not None else None}
+        known = {self._fork_server.pid if self._fork_server is not None else None, *self._spared}
         for command, _ in self._parked.values():
             if not command.killed:
                 known |= {command.pid, *self._daemons, *self._find_adopted(command)}
@@ -271,6 +276,7 @@ class Supervisor:
 
     def _reap_other(self, pid: int) -> None:
         status = os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1])
+        self._spared.discard(pid)
         if self._fork_server is not None and pid == self._fork_server.pid:
             self._fork_server.handle_exit(status)
         for retired in self._retired_fork_servers:
