@@ -308,7 +308,7 @@ SPEC_RULES = (
     Rule(
         "!has(self.strategy) || !has(self.strategy.privacy) || !has(self.checkpoint) || !has(self.checkpoint.remote)",
         "spec.checkpoint.remote cannot be combined with strategy.privacy. Restoring requires "
-        "privacy.json, which holds the secret noise seed and never leaves the volume. Remove "
+        "privacy.json, which records the spent budget and never leaves the volume. Remove "
         "spec.checkpoint.remote and use spec.checkpoint.volume.",
     ),
     Rule(

@@ -10,10 +10,11 @@ import pytest
 from opacus.accountants import PRVAccountant
 from torch import Tensor
 
-from disttrain_contract.env import RunConfig
+from disttrain_contract.env import JOB_SECRET, RunConfig
 from disttrain_contract.messages import Restore
 from disttrain_contract.strategy import Parallelism, Privacy
 from disttrain_runtime.task.strategies.privacy.accountant import Span
+from disttrain_runtime.task.strategies.privacy.keys import derive_secret
 from disttrain_runtime.task.strategies.privacy.ledger import LedgerState
 from support.harness.gloo_ranks import Ranks, StepGate
 from support.scenarios.jobs import (
@@ -25,7 +26,8 @@ from support.scenarios.jobs import (
     with_args,
 )
 
-SECRET = b"s" * 32
+NONCE = b"n" * 32
+SECRET = derive_secret("known", NONCE)
 REPLICA_PLANS = {
     "tensor": Parallelism(tensor=2),
     "pipeline": Parallelism(stages=2, microbatches=2),
@@ -39,14 +41,15 @@ def make_span(first: int = 0, end: int = 0, run: str = "a", world_size: int = 2)
 
 
 def start_private_job(
-    folder: Path, config: RunConfig, world: int, name: str = "job", *, secret: bytes = SECRET, **options: Any
+    folder: Path, config: RunConfig, world: int, name: str = "job", *, job_secret: str = "known", **options: Any
 ) -> Ranks:
-    """Start a job in `folder / name`. A new job gets a ledger with a known secret, so that its noise is predictable."""
+    """Start a job in `folder / name`. A new job gets a ledger with a known nonce, so that its noise is predictable."""
     job_dir = folder / name
     if not job_dir.exists():
         job_dir.mkdir()
-        (job_dir / "privacy.json").write_bytes(LedgerState(secret).encode())
+        (job_dir / "privacy.json").write_bytes(LedgerState(NONCE).encode())
     options.setdefault("env", TWO_PER_WORKER if config.strategy.parallelism.shard == "hybrid" else {})
+    options["env"] = {**options["env"], JOB_SECRET: job_secret}
     logs = folder / f"{name}-logs-{options.get('incarnation', 1)}"
     return Ranks(logs, config, world, job_dir=job_dir, **options)
 

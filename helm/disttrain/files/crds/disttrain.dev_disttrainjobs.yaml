@@ -92,7 +92,7 @@ spec:
                 because the spent privacy budget must survive restarts. Set both fields.
               rule: '!has(self.strategy) || !has(self.strategy.privacy) || (has(self.entrypoint) && has(self.checkpoint))'
             - message: spec.checkpoint.remote cannot be combined with strategy.privacy. Restoring requires privacy.json, which
-                holds the secret noise seed and never leaves the volume. Remove spec.checkpoint.remote and use spec.checkpoint.volume.
+                records the spent budget and never leaves the volume. Remove spec.checkpoint.remote and use spec.checkpoint.volume.
               rule: '!has(self.strategy) || !has(self.strategy.privacy) || !has(self.checkpoint) || !has(self.checkpoint.remote)'
             - message: spec.checkpoint.resumeFromStep (--from-step) cannot be combined with strategy.privacy, because the
                 privacy budget of the later steps would be spent twice. Remove it to continue from the newest checkpoint.

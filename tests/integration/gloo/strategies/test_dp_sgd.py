@@ -39,6 +39,7 @@ from support.scenarios.jobs import (
     with_strategy,
 )
 from support.scenarios.privacy import (
+    NONCE,
     SECRET,
     assert_recovery_is_exact,
     compute_opacus_epsilon,
@@ -295,12 +296,23 @@ def test_delta_default_and_warning(tmp_path: Path, configured: float | None, rep
     assert ("delta is 0.5, but the number of samples is 60" in ranks.output(0)) is warns
 
 
+def test_unfinished_job_stores_no_secret_and_counts_new_noise(tmp_path: Path) -> None:
+    """The same job has another secret if the operator's key is replaced. A later job always has one."""
+    config, gate = with_gate(JOB, tmp_path, 8)
+    run_through_gate(tmp_path, config, 2, gate, kill=True)
+    for path in filter(Path.is_file, (tmp_path / "job").rglob("*")):
+        assert SECRET not in path.read_bytes() and SECRET.hex().encode() not in path.read_bytes()
+    reports = run_private_job(tmp_path, config, 2, incarnation=2, job_secret="another").reports
+    (_, _, reserved), repeated = list_spans(tmp_path)
+    assert reserved >= 8 and repeated == (2, 5, STEPS)
+    assert reports.progress.metrics["epsilon"] == pytest.approx(compute_epsilon(reserved + STEPS - 5), rel=1e-9)
+
+
 def test_finished_job_does_not_keep_the_secret_of_its_noise(tmp_path: Path) -> None:
     config = with_args(JOB, "--steps=3")
     run_private_job(tmp_path, config, 1)
     job_dir = tmp_path / "job"
-    for path in filter(Path.is_file, job_dir.rglob("*")):
-        assert SECRET not in path.read_bytes() and SECRET.hex().encode() not in path.read_bytes()
+    assert NONCE.hex() not in (job_dir / "privacy.json").read_text()
 
     # The same steps now get other noise, so they spend the budget again.
     shutil.rmtree(job_dir / "checkpoints")

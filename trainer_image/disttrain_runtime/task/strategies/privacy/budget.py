@@ -7,6 +7,8 @@ budget object and computes the same keys, limit and epsilon from it. Only rank 0
 from __future__ import annotations
 
 import logging
+import os
+import secrets
 import time
 from bisect import bisect_right
 from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -14,6 +16,7 @@ from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any
 
+from disttrain_contract.env import JOB_SECRET
 from disttrain_contract.messages import EarlyTermination
 from disttrain_contract.stall import Phase
 from disttrain_contract.strategy import SAMPLE, Privacy
@@ -28,7 +31,7 @@ from disttrain_runtime.task.strategies.privacy.accountant import (
     compute_running_epsilon,
     find_release_limit,
 )
-from disttrain_runtime.task.strategies.privacy.keys import derive_noise_key
+from disttrain_runtime.task.strategies.privacy.keys import derive_noise_key, derive_secret, identify_secret
 from disttrain_runtime.task.strategies.privacy.ledger import Ledger, LedgerState
 from disttrain_runtime.task.strategies.privacy.lineage import (
     Lineage,
@@ -77,7 +80,8 @@ class PrivacyBudget:
         config: The job's privacy settings.
         schedule: The planned releases.
         ledger: The open ledger on rank 0; None on other ranks.
-        state: The ledger's contents when the group started.
+        secret: The secret from which all samples and all noise are derived.
+        past: The releases that earlier groups have made or reserved.
         span: The empty span at this group's first release.
 
     Attributes:
@@ -86,13 +90,19 @@ class PrivacyBudget:
     """
 
     def __init__(
-        self, config: Privacy, schedule: ReleaseSchedule, ledger: Ledger | None, state: LedgerState, span: Span
+        self,
+        config: Privacy,
+        schedule: ReleaseSchedule,
+        ledger: Ledger | None,
+        secret: bytes,
+        past: Sequence[Span],
+        span: Span,
     ) -> None:
         self.schedule = schedule
-        self.secret = state.secret
+        self.secret = secret
         self.span = span
         self._ledger = ledger
-        self._past = state.spans
+        self._past = past
         self._reserved_end = span.first
         self._target_epsilon = config.target_epsilon
         self.delta = get_default_delta(schedule.population) if config.delta is None else config.delta
@@ -209,8 +219,10 @@ def open_budget(
         EntrypointError: There is no volume, or the ledger cannot account for this model and configuration.
     """
     ledger, state = open_ledger(worker, group, step)
-    if processors is not None and state.renewal:
-        processors += f"/secret {state.renewal}"  # With other noise, a repeated step is another release.
+    # A process that no operator has started has no secret of its job, so each of its groups draws other noise.
+    secret = group.broadcast_bytes(derive_secret(os.environ.get(JOB_SECRET) or secrets.token_hex(), state.nonce))
+    if processors is not None:
+        processors += f"/secret {identify_secret(secret)}"  # With other noise, a repeated step is another release.
     run = make_run_name(worker, processors, state.opening, layout)
     extended = extend_lineage(lineage, run, schedule.world_size, step)
     first = schedule.count_releases(step)
@@ -230,7 +242,7 @@ def open_budget(
         spans = add_lineage_releases(state.spans, lineage, step, schedule.count_releases, run)
     if group.is_rank_zero and (warning := describe_weak_delta(config, schedule.population)):
         logger.warning(warning)
-    budget = PrivacyBudget(config, schedule, ledger, replace(state, spans=spans), span)
+    budget = PrivacyBudget(config, schedule, ledger, secret, spans, span)
     # Different processors round the PRV bound differently, and all ranks must end at the same step.
     budget.release_limit = min(group.all_gather_int(budget.release_limit))
     return budget, extended

@@ -6,11 +6,22 @@ its samples and its noise, different releases get independent ones, and nobody w
 
 from __future__ import annotations
 
+import hmac
 from hashlib import blake2b
 
 from disttrain_runtime.task.strategies.privacy.accountant import Span
 
 SECRET_BYTES = 32
+
+
+def derive_secret(job_secret: str, nonce: bytes) -> bytes:
+    """Return the secret of the noise, from the secret that only the job's processes have and the ledger's nonce."""
+    return hmac.digest(job_secret.encode(), b"privacy " + nonce, "sha256")
+
+
+def identify_secret(secret: bytes) -> str:
+    """Return a name for the secret that may be stored."""
+    return blake2b(b"name", key=secret, digest_size=12).hexdigest()
 
 
 def derive_noise_key(secret: bytes, span: Span, release: int, replica: int | None = None) -> bytes:

@@ -1,4 +1,4 @@
-"""The privacy ledger: `privacy.json` in the job's directory, which holds the job's secret and all releases so far.
+"""The privacy ledger: `privacy.json` in the job's directory, which holds all releases so far, and no secret.
 
 Rank 0 records a release before it begins, so the ledger never understates the spent budget, whenever a process dies.
 The file is fenced: only the newest incarnation that opened it may write. A stale rank behind a network partition
@@ -23,7 +23,6 @@ from disttrain_runtime.task.strategies.privacy.accountant import Span, merge_spa
 from disttrain_runtime.task.strategies.privacy.keys import SECRET_BYTES
 
 _FILE_MODE = 0o600
-"""Anyone who can read the secret can subtract the noise."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -31,34 +30,33 @@ class LedgerState:
     """The contents of the ledger.
 
     Attributes:
-        secret: Random bytes from which all samples and all noise are derived.
+        nonce: Random bytes. The samples and the noise depend on them, and on a secret that is in no file.
         spans: The releases that were made or reserved.
         holder: The incarnation that may write.
         opening: A random number that is drawn each time the ledger is opened. Unlike a counter, it does not repeat if
             the file is restored from a backup.
-        renewal: A random number that changes with the secret, or 0 for the first secret.
     """
 
-    secret: bytes
+    nonce: bytes
     spans: tuple[Span, ...] = ()
     holder: FenceHolder | None = None
     opening: int = 0
-    renewal: int = 0
 
     def encode(self) -> bytes:
         """Serialize to JSON, for the file and for the other ranks."""
-        return encode_versioned({**asdict(self), "secret": self.secret.hex()})
+        return encode_versioned({**asdict(self), "nonce": self.nonce.hex()})
 
     @classmethod
     def decode(cls, data: bytes) -> LedgerState:
         """Parse the output of `encode`. Malformed data raises ValueError, KeyError or TypeError."""
         raw = parse_versioned(data)
-        secret = bytes.fromhex(raw["secret"])
-        if len(secret) != SECRET_BYTES:
-            raise ValueError(f"the secret has {len(secret)} bytes instead of {SECRET_BYTES}")
+        # 0.7.0 and earlier have stored the secret itself. It must neither be used again nor be written back.
+        nonce = secrets.token_bytes(SECRET_BYTES) if "secret" in raw else bytes.fromhex(raw["nonce"])
+        if len(nonce) != SECRET_BYTES:
+            raise ValueError(f"the nonce has {len(nonce)} bytes instead of {SECRET_BYTES}")
         holder = FenceHolder(**raw["holder"]) if raw["holder"] is not None else None
         spans = tuple(Span(**span) for span in raw["spans"])
-        return cls(secret, spans, holder, int(raw["opening"]), int(raw.get("renewal", 0)))  # 0.6 stores no renewal.
+        return cls(nonce, spans, holder, int(raw["opening"]))
 
 
 class Ledger:
@@ -70,7 +68,7 @@ class Ledger:
         self._holder = holder
 
     def open(self, step: int) -> LedgerState:
-        """Claim the ledger and return its contents. A job that starts from step 0 without one gets a new secret.
+        """Claim the ledger and return its contents. A job that starts from step 0 without one gets a new nonce.
 
         Args:
             step: Number of steps that the model has been trained for.
@@ -106,10 +104,9 @@ class Ledger:
             self._write(replace(state, spans=merge_spans([*state.spans, span])))
 
     def renew_secret(self) -> None:
-        """Replace the secret, so that the noise of the releases so far cannot be drawn again. Raises like `add`."""
+        """Replace the nonce, so that not even the job's secret gives the noise so far again. Raises like `add`."""
         with self._lock():
-            secret = secrets.token_bytes(SECRET_BYTES)
-            self._write(replace(self._read_held(), secret=secret, renewal=1 + secrets.randbits(62)))
+            self._write(replace(self._read_held(), nonce=secrets.token_bytes(SECRET_BYTES)))
 
     def _read_held(self) -> LedgerState:
         state = self._read()

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Sequence
-from dataclasses import replace
+from dataclasses import asdict, replace
 from pathlib import Path
 
 import pytest
@@ -28,17 +29,26 @@ FIRST, SECOND = FenceHolder("u", 1), FenceHolder("u", 2)
 
 def make_budget(ledger: Ledger, privacy: Privacy = PRIVACY, steps: Sequence[int] = range(1, 101)) -> PrivacyBudget:
     schedule = ReleaseSchedule(steps=steps, population=1000, sample_rate=0.05, world_size=2)
-    return PrivacyBudget(privacy, schedule, ledger, ledger.open(0), replace(make_span(), unit=privacy.unit))
+    return PrivacyBudget(
+        privacy, schedule, ledger, b"secret", ledger.open(0).spans, replace(make_span(), unit=privacy.unit)
+    )
 
 
 def test_ledger_persists_and_merges(tmp_path: Path) -> None:
     initial = Ledger(tmp_path, FIRST).open(0)
-    assert (len(initial.secret), initial.spans) == (32, ())
+    assert (len(initial.nonce), initial.spans) == (32, ())
     Ledger(tmp_path, FIRST).add(make_span(0, 10))
     Ledger(tmp_path, FIRST).add(make_span(5, 20))
     reopened = Ledger(tmp_path, SECOND).open(20)
-    assert (reopened.secret, reopened.spans, reopened.holder) == (initial.secret, (make_span(0, 20),), SECOND)
+    assert (reopened.nonce, reopened.spans, reopened.holder) == (initial.nonce, (make_span(0, 20),), SECOND)
     assert (tmp_path / "privacy.json").stat().st_mode & 0o777 == 0o600
+
+
+def test_stored_secret_of_an_earlier_release_is_destroyed(tmp_path: Path) -> None:
+    earlier = {"secret": "5e" * 32, "spans": [asdict(make_span(0, 10))], "holder": None, "opening": 1}
+    (tmp_path / "privacy.json").write_text(json.dumps(earlier))
+    assert Ledger(tmp_path, FIRST).open(10).spans == (make_span(0, 10),)
+    assert "5e" * 32 not in (tmp_path / "privacy.json").read_text()
 
 
 def test_opening_number_differs_after_restore_from_backup(tmp_path: Path) -> None:
@@ -100,6 +110,7 @@ def test_secret_is_renewed_after_a_full_volume(tmp_path: Path, monkeypatch: pyte
     monkeypatch.setattr(budget_module, "_RETRY_SECONDS", 0.0)
     ledger = Ledger(tmp_path, FIRST)
     budget = make_budget(ledger)
+    nonce = ledger.open(0).nonce
     renew, errors = ledger.renew_secret, [StorageError("full")]
 
     def renew_after_errors() -> None:
@@ -109,7 +120,7 @@ def test_secret_is_renewed_after_a_full_volume(tmp_path: Path, monkeypatch: pyte
 
     monkeypatch.setattr(ledger, "renew_secret", renew_after_errors)
     budget.close(lambda _: None)
-    assert ledger.open(0).secret != budget.secret
+    assert ledger.open(0).nonce != nonce
 
 
 def test_target_below_one_step_is_an_error(tmp_path: Path) -> None:
