@@ -44,12 +44,15 @@ int nvmlDeviceGetFieldValues(long handle, int, Field* values) {
 """
 PROGRAM = """
 import os, time
+from disttrain_contract.messages import Progress
+from disttrain_contract.rank_protocol import RankEvent, encode_rank_message
 from disttrain_runtime.rank.heartbeat import Heartbeat, Phase
 heartbeat, step = Heartbeat.from_env(os.environ), 0
 print("up", flush=True)
 while not os.path.exists(os.environ["FOLDER"] + "/fail"):
     if os.path.exists(os.environ["FOLDER"] + "/train"):
         heartbeat.enter(Phase.FORWARD, step := step + 1)
+        os.write(int(os.environ["DISTTRAIN_REPORT_FD"]), encode_rank_message(RankEvent.PROGRESS, Progress(step=step)))
     time.sleep(0.02)
 os.unlink(os.environ["FOLDER"] + "/fail")
 raise RuntimeError("CUDA error: unspecified launch failure")
