@@ -19,10 +19,12 @@ from typing_extensions import override
 
 from disttrain_runtime.distributed.authentication import authenticate_peers
 from disttrain_runtime.distributed.links import Links
+from disttrain_runtime.distributed.other_streams import OTHER_STREAMS
 from disttrain_runtime.errors import PeerGoneError
 from disttrain_runtime.serialization.records import RecordT, decode_record, encode_record
 from disttrain_runtime.system.buffers import view_bytes
 from disttrain_runtime.system.gloo_threads import batch_scheduled_threads
+from disttrain_runtime.torch_compat.devices import list_used_gpus
 from disttrain_runtime.torch_compat.groups import list_cuda_backends, list_process_groups
 
 CHUNK = 64 * 1024 * 1024
@@ -179,13 +181,15 @@ class Group:
                 tensor.detach().copy_(flat)
 
     def wait_for_device(self) -> None:
-        """Wait for the current CUDA stream, before the results of its collectives are saved.
+        """Wait for the GPUs of this process, before the results of their kernels and collectives are saved.
 
         Raises:
             PeerGoneError: NCCL has failed. Those results are undefined, and torch ends the process only later.
         """
         if self.device.type == "cuda":
-            torch.cuda.current_stream(self.device).synchronize()
+            for index in list_used_gpus():
+                torch.cuda.current_stream(index).synchronize()
+            OTHER_STREAMS.wait()
             if error := find_backend_error():
                 raise PeerGoneError(error)
 

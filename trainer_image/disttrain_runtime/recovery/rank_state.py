@@ -59,13 +59,14 @@ def split_parts(data: bytes) -> list[bytes]:
 
 
 def capture_rng() -> bytes:
-    """Return the state of the global generators of Python, NumPy, torch and the current GPU: about 10 KB."""
+    """Return the state of the global generators of Python, NumPy, torch and the GPUs: about 10 KB."""
     _, words, variate = random.getstate()
     python = _PYTHON_STATE.pack(*words, math.nan if variate is None else variate)
     numpy = _NUMPY_STATE.pack(b"", -1, 0, 0.0)
     if "numpy" in sys.modules and isinstance(state := sys.modules["numpy"].random.get_state(), tuple):
         numpy = _NUMPY_STATE.pack(state[1].tobytes(), *state[2:])
-    cuda = to_bytes(torch.cuda.get_rng_state()) if torch.cuda.is_initialized() else b""  # type: ignore[no-untyped-call]
+    gpus = _list_gpus() if torch.cuda.is_initialized() else ()  # type: ignore[no-untyped-call]
+    cuda = b"".join(to_bytes(torch.cuda.get_rng_state(index)) for index in gpus)
     return join_parts(python, numpy, to_bytes(torch.get_rng_state()), cuda)
 
 
@@ -79,7 +80,17 @@ def restore_rng(data: bytes) -> None:
         module.random.set_state(("MT19937", module.frombuffer(keys, dtype="uint32"), position, *cached))
     torch.set_rng_state(from_bytes(cpu))
     if cuda and torch.cuda.is_available():
-        torch.cuda.set_rng_state(from_bytes(cuda))
+        for position, index in enumerate(_list_gpus()):
+            present = to_bytes(torch.cuda.get_rng_state(index))
+            saved = cuda[position * len(present) :][: len(present)]
+            if saved and saved != present:  # Setting even an equal state reseeds the dropout of cuDNN's RNNs.
+                torch.cuda.set_rng_state(from_bytes(saved), index)
+
+
+def _list_gpus() -> list[int]:
+    """Return all GPUs, starting with the current one. Their generators can be used without creating a context."""
+    first, count = torch.cuda.current_device(), torch.cuda.device_count()
+    return [*range(first, count), *range(first)]
 
 
 @contextmanager

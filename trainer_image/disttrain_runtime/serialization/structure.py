@@ -19,12 +19,13 @@ from torch.utils.weak import WeakIdKeyDictionary
 
 from disttrain_runtime.errors import TaskError
 from disttrain_runtime.serialization.parts import identify_view
+from disttrain_runtime.serialization.places import describe_place, find_device
 from disttrain_runtime.torch_compat.pytree import tree_map_only
 
 MAX_DEPTH = 64
 """Real state nests about five levels deep. The limit guards against malicious files."""
 LAYOUTS: MutableMapping[Any, dict[str, Any]] = WeakIdKeyDictionary()
-"""For loaded tensors, whether they were on a GPU, and the order of their dimensions in memory if it was unusual.
+"""For loaded tensors, their place if it was a GPU, and the order of their dimensions in memory if it was unusual.
 
 `restore_layouts` applies this object by object, because a whole state would not fit on a GPU beside the live one.
 """
@@ -80,7 +81,7 @@ def unflatten_state(
 
 
 def restore_layouts(state: Any) -> Any:
-    """Return a part of the result of `unflatten_state`, with each tensor's kind of device and memory format as saved.
+    """Return a part of the result of `unflatten_state`, with each tensor's device and memory format as saved.
 
     A fused optimizer silently computes wrong updates if its state has another memory format than the parameters.
     """
@@ -89,8 +90,8 @@ def restore_layouts(state: Any) -> Any:
 
 def _restore_layout(tensor: Tensor) -> Tensor:
     layout = LAYOUTS.get(tensor, {})
-    if layout.get("gpu") and torch.cuda.is_available():
-        tensor = tensor.to(torch.device("cuda", torch.cuda.current_device()))
+    if place := layout.get("gpu"):
+        tensor = tensor.to(find_device(place))
     if (order := layout.get("order")) and not tensor.permute(order).is_contiguous():
         return torch.empty_permuted(tensor.shape, order, dtype=tensor.dtype, device=tensor.device).copy_(tensor)
     return tensor
@@ -99,7 +100,7 @@ def _restore_layout(tensor: Tensor) -> Tensor:
 def _describe_layout(tensor: Tensor) -> dict[str, Any]:
     if LAYOUTS and tensor in LAYOUTS:
         return LAYOUTS[tensor]
-    layout: dict[str, Any] = {"gpu": True} if tensor.is_cuda else {}
+    layout: dict[str, Any] = {"gpu": describe_place(tensor.device)} if tensor.is_cuda else {}
     if tensor.layout is torch.strided and not tensor.is_contiguous():
         order = sorted(range(tensor.dim()), key=tensor.stride, reverse=True)
         if tensor.permute(order).is_contiguous():

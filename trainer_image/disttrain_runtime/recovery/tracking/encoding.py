@@ -16,7 +16,7 @@ import sys
 import threading
 from bisect import bisect_left
 from collections import OrderedDict, defaultdict, deque
-from collections.abc import Callable, Collection, Hashable, Mapping
+from collections.abc import Callable, Collection, Hashable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from decimal import Decimal
@@ -67,6 +67,7 @@ from disttrain_runtime.recovery.tracking.positions import get_input_path, identi
 from disttrain_runtime.recovery.tracking.storage import Anchors, find_dtype, list_live_parts, make_view
 from disttrain_runtime.recovery.tracking.watchers import list_parts
 from disttrain_runtime.serialization.parts import flatten_to_bytes, list_dense_parts
+from disttrain_runtime.serialization.places import Place, describe_place, find_device
 from disttrain_runtime.system.buffers import view_bytes
 from disttrain_runtime.torch_compat.optimizers import enable_step_hooks
 from disttrain_runtime.torch_compat.tensors import (
@@ -240,8 +241,8 @@ class Encoder:
                 return ["array alias", view]
             return ["array", self._add_tensors(list_parts(self._read(value))), value.dtype.str, list(value.shape)]
         if kind is Kind.GENERATOR:
-            is_on_device = isinstance(value, torch.Generator) and value.device.type != "cpu"
-            return ["generator", _name_class(type(value)), is_on_device, self._encode(self._read(value))]
+            place = isinstance(value, torch.Generator) and describe_place(value.device)
+            return ["generator", _name_class(type(value)), place, self._encode(self._read(value))]
         if kind is Kind.CONTAINER:
             option = value.default_factory if isinstance(value, defaultdict) else None
             option = self._encode(value.maxlen if isinstance(value, deque) else option)
@@ -286,8 +287,8 @@ class Encoder:
         if index is None and local.numel() and not local.is_meta:  # FSDP has freed its memory.
             raise EncodingError(value)
         if local is value:
-            return ["tensor", index, str(value.dtype), list(value.shape), not local.is_cpu, *flags]
-        return ["shard", index, str(value.dtype), template, describe_shard(value), not local.is_cpu, *flags]
+            return ["tensor", index, str(value.dtype), list(value.shape), describe_place(local.device), *flags]
+        return ["shard", index, str(value.dtype), template, describe_shard(value), describe_place(local.device), *flags]
 
     def _encode_anchored(self, view: Tensor) -> list[Any] | None:
         """Refer to the memory of a view if a tensor of the set-up has all of its values."""
@@ -414,7 +415,7 @@ class ExactEncoder(Encoder):
     def _encode_new(self, value: Any, kind: Kind) -> list[Any]:
         if isinstance(value, torch.UntypedStorage):
             data = view_storage(value)
-            return ["storage", self._add_tensors([data]), not data.is_cpu]
+            return ["storage", self._add_tensors([data]), describe_place(data.device)]
         if kind in (Kind.OBJECT, Kind.FOREIGN, Kind.RESOURCE):
             kind = Kind.OBJECT if is_plain_object(value) else Kind.RESOURCE
         if kind is Kind.CONTAINER and getattr(value, "__dict__", None):
@@ -533,7 +534,8 @@ def _encode_value(value: Any) -> list[Any]:
     if isinstance(value, range):
         return ["range", value.start, value.stop, value.step]
     if isinstance(value, torch.device):
-        return ["device", value.type]
+        place = describe_place(value)
+        return ["device", value.type, *([place] if place > 1 else [])]
     if isinstance(value, bytes):
         return ["bytes", value.hex()]
     if tag := next((tag for cls, tag in _TEXT_TAGS.items() if isinstance(value, cls)), ""):
@@ -554,7 +556,7 @@ def _name_class(cls: type) -> str:
 
 
 class Decoder:
-    """Decodes the values of one `Encoder`, in the same order. Tensors from a GPU are put on `device`.
+    """Decodes the values of one `Encoder`, in the same order. Tensors return to their GPUs, unless `device` is the CPU.
 
     The `live` objects get their contents in place, unless `is_trial` is set.
 
@@ -577,7 +579,7 @@ class Decoder:
         self._labeled: dict[str, Any] = {}
 
     def _build_decoders(self) -> dict[str, Callable[..., Any]]:
-        graph, device = self._graph, self._device
+        graph = self._graph
         return {
             "missing": lambda: MISSING,
             "path": graph.objects.__getitem__,
@@ -600,7 +602,7 @@ class Decoder:
             "logger": logging.getLogger,
             "output": self._decode_output,
             "duration": datetime.timedelta,
-            "device": lambda name: device if name == device.type != "cpu" else torch.device(name),
+            "device": self._decode_device,
             "bytes": bytes.fromhex,
             "dtype": find_dtype,
             "file": Path,
@@ -637,6 +639,12 @@ class Decoder:
 
     def _decode(self, node: Any) -> Any:
         return self._decoders[node[0]](*node[1:]) if isinstance(node, list) else node
+
+    def _find_device(self, place: Place) -> torch.device:
+        return find_device(place) if self._device.type != "cpu" else self._device
+
+    def _decode_device(self, name: str, place: Place = True) -> torch.device:
+        return self._find_device(place) if name == self._device.type else torch.device(name)
 
     def _decode_output(self, name: str, progress: int | str | None, path: str | None = None) -> Placeholder:
         self.has_outputs = True
@@ -704,10 +712,8 @@ class Decoder:
     def _decode_proxy(self, target: Any) -> Any:
         return MappingProxyType(self._decode(target))
 
-    def _decode_tensor(
-        self, index: int | None, dtype: str, shape: list[int], is_on_device: bool, *flags: bool
-    ) -> Tensor:
-        tensor = torch.empty(shape, dtype=find_dtype(dtype), device=self._device if is_on_device else "cpu")
+    def _decode_tensor(self, index: int | None, dtype: str, shape: list[int], place: Place, *flags: bool) -> Tensor:
+        tensor = torch.empty(shape, dtype=find_dtype(dtype), device=self._find_device(place))
         return self._fill_tensor(tensor, index, *flags)
 
     def _decode_anchored(self, path: str, index: int, layout: list[Any] | None = None) -> Tensor:
@@ -732,13 +738,11 @@ class Decoder:
             view = wrap_shard(view, self._graph.objects[template])
         return self._fill_tensor(view, None, *flags)
 
-    def _decode_shard(
-        self, index: int | None, dtype: str, path: str, shard: str, is_on_device: bool, *flags: bool
-    ) -> Tensor:
+    def _decode_shard(self, index: int | None, dtype: str, path: str, shard: str, place: Place, *flags: bool) -> Tensor:
         template = self._graph.objects[path]
         if describe_shard(template) != shard:
             raise LookupError(shard)
-        device = self._device if is_on_device else "cpu"
+        device = self._find_device(place)
         tensor = torch.empty_like(
             template, dtype=find_dtype(dtype), device=device, memory_format=torch.contiguous_format
         )
@@ -753,8 +757,8 @@ class Decoder:
         data = view_bytes(self._tensors[index]) if index is not None else b""
         return sys.modules["numpy"].frombuffer(data, dtype).reshape(shape).copy()
 
-    def _decode_generator(self, _name: str, is_on_device: bool, encoded_state: Any) -> Any:
-        return make_generator(self._decode(encoded_state), self._device if is_on_device else "cpu")
+    def _decode_generator(self, _name: str, place: Place, encoded_state: Any) -> Any:
+        return make_generator(self._decode(encoded_state), self._find_device(place))
 
     def _find_class(self, name: str) -> Any:
         module, _, qualified_name = name.partition(":")
@@ -773,14 +777,21 @@ class ExactDecoder(Decoder):
     def __init__(self, graph: ObjectGraph, device: torch.device, *, moves_managed: bool = True) -> None:
         super().__init__(graph, device)
         self._managed_device = device if moves_managed else torch.device("cpu")
+        self._storages: Sequence[Tensor] = ()
+
+    def decode_into(self, name: str, encoded: Encoded, storages: Sequence[Tensor]) -> Any:
+        """Do as `decode`, but write into existing memory, which has the bytes of each tensor of `encoded` in order."""
+        self._storages = storages
+        try:
+            return self.decode(name, encoded)
+        finally:
+            self._storages = ()
 
     @override
     def _build_decoders(self) -> dict[str, Callable[..., Any]]:
-        graph, device = self._graph, self._device
+        graph = self._graph
         return super()._build_decoders() | {
-            "storage": lambda index, is_on_device: flatten_to_bytes(self._tensors[index]).to(
-                device if is_on_device else "cpu", copy=True
-            ),
+            "storage": self._decode_storage,
             "address": lambda path, index, offset: list_dense_parts(graph.objects[path])[index].data_ptr() + offset,
             "view": self._decode_view,
             "managed": lambda view: self._decode(view).to(self._managed_device),
@@ -790,6 +801,12 @@ class ExactDecoder(Decoder):
             ),
             "dtensor": self._decode_dtensor,
         }
+
+    def _decode_storage(self, index: int, place: Place) -> Tensor:
+        data, device = flatten_to_bytes(self._tensors[index]), self._find_device(place)
+        if self._storages and self._storages[index].device == device:
+            return self._storages[index].copy_(data)
+        return data.to(device, copy=True)
 
     def _decode_view(self, memory: Any, layout: list[Any], name: Any, is_trained: bool, attributes: Any) -> Tensor:
         base, cls = self._decode(memory), self._decode(name)

@@ -2,7 +2,8 @@
 
 These methods cast dtypes, omit attributes, and raise for some sharded optimizers. Here an optimizer is a list of
 pieces: each item of its `state`, each value in its groups, and whatever else training has changed in it. An object that
-existed before training is loaded in place, because other objects may refer to it.
+existed before training is loaded in place, because other objects may refer to it. So is state that the set-up has
+created, because a CUDA graph may have its addresses.
 """
 
 from __future__ import annotations
@@ -405,6 +406,7 @@ class OptimizerState:
         decoder = ExactDecoder(self._graph, self._device)
         name = "the groups"
         try:
+            storages = self._match_storages(rows, state["tensors"])
             self._prepare_tables([piece for piece, _, _ in rows], state["shared"])
             saved_names = {piece.name for piece, _, _ in rows}
             for name in [piece.name for piece in self._list_changed() if piece.name not in saved_names]:
@@ -413,12 +415,32 @@ class OptimizerState:
             for index, (piece, text, initial) in enumerate(rows):
                 name = piece.name
                 if text:
-                    value = decoder.decode(str(index), Encoded(text, state["tensors"].get(index, [])))
+                    encoded = Encoded(text, state["tensors"].get(index, []))
+                    value = decoder.decode_into(str(index), encoded, storages.pop(index, ()))
                     self._write(piece._replace(value=value), kept)
                 if piece.section not in (_STATE, _GROUP):  # This process may have started from a loaded value.
                     self._initial[name] = initial
         except (LookupError, TypeError, ValueError, AttributeError, RuntimeError) as error:
             raise RecoveryError(f"{name} does not fit the optimizer of this process ({error!r})") from error
+
+    def _match_storages(
+        self, rows: Sequence[tuple[_Piece, str, object]], tensors: Mapping[int, Sequence[Tensor]]
+    ) -> dict[int, list[Tensor]]:
+        """Return the live memory for each saved item of the state, or nothing if any live item has another form."""
+        indices = {piece.name: index for index, (piece, _, _) in enumerate(rows) if piece.section == _STATE}
+        encoder = ExactEncoder(self._graph, self._modules)
+        storages = {}
+        for piece in self._list_state():
+            try:
+                live = _encode(encoder, piece.name, piece).tensors
+            except EncodingError:
+                return {}
+            index = indices.get(piece.name, -1)
+            if [each.nbytes for each in live] != [each.nbytes for each in tensors.get(index, ())]:
+                return {}
+            if all(each.untyped_storage().resizable() for each in live):  # Other memory may be a mapped file.
+                storages[index] = live
+        return storages
 
     def _prepare_tables(self, pieces: Sequence[_Piece], shared: Mapping[str, str]) -> None:
         """Give the optimizers the saved groups and keys, and free their state."""

@@ -45,6 +45,7 @@ from disttrain_runtime.serialization.digests import (
 )
 from disttrain_runtime.serialization.packed import PackedState
 from disttrain_runtime.serialization.parts import identify_view, list_dense_parts, list_parts_of_each
+from disttrain_runtime.serialization.places import set_own_device
 from disttrain_runtime.serialization.records import check_version
 from disttrain_runtime.torch_compat.pytree import tree_leaves
 
@@ -198,6 +199,7 @@ class CheckedState:
         self._adds_optimizers = adds_optimizers
         self.is_sharded = is_sharded
         self._device = device
+        set_own_device(device)
         self._code_id = code_id
         self._checks = checks
         self.carried = CarriedState(device)

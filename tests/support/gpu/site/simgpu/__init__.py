@@ -11,6 +11,7 @@ import math
 import os
 import sys
 import time
+import types
 
 import torch
 
@@ -27,6 +28,9 @@ _initialized_pid = None
 _deferred = []
 _contexts = set()
 """The devices that were selected. As with CUDA 12, that creates a context, and the start of CUDA does not."""
+late_kernels = []
+"""Functions that stand for kernels on a stream of the script. They run only when the host waits for a whole device."""
+_dropout_generators = {}
 
 
 def _passes_calls_on(module):
@@ -140,26 +144,66 @@ def current_stream(device=None):
 
 def synchronize(device=None):
     current_stream(device).synchronize()
+    while late_kernels:
+        late_kernels.pop(0)()
+
+
+def _get_generator(device=None):
+    return torch.ops.simgpu.default_generator(_resolve_index(None if device == NAME else device))
 
 
 def manual_seed(seed):
-    _generator.manual_seed(seed)
+    _get_generator().manual_seed(seed)
+
+
+def manual_seed_all(seed):
+    for index in range(device_count()):
+        _get_generator(index).manual_seed(seed)
 
 
 def get_rng_state(device=None):
-    return _generator.get_state()
+    return _get_generator(device).get_state()
 
 
 def set_rng_state(state, device=None):
-    _generator.set_state(state)
+    _get_generator(device).set_state(state)
 
 
 def get_rng_state_all():
-    return [get_rng_state()]
+    return list(map(get_rng_state, range(device_count())))
 
 
 def set_rng_state_all(states):
-    set_rng_state(states[0])
+    for index, state in enumerate(states):
+        set_rng_state(state, index)
+
+
+def apply_cudnn_dropout(values, probability):
+    """Drop values as between the layers of cuDNN's RNNs, with a hidden generator that each `set_rng_state` reseeds."""
+    index = values.device.index
+    if torch.ops.simgpu.was_generator_set(index) or index not in _dropout_generators:
+        seed = torch.randint(2**31, (), device=values.device).item()
+        _dropout_generators[index] = torch.Generator().manual_seed(seed)
+    is_kept = torch.rand(values.shape, generator=_dropout_generators[index]) >= probability
+    return values * is_kept.to(values) / (1 - probability)
+
+
+def count_transferred_bytes():
+    """Return the bytes that were copied to or from registered memory, and those that the CPU had to copy as well."""
+    return tuple(torch.ops.simgpu.count_transferred_bytes())
+
+
+def _register_memory(address, size, flags=0):
+    if size and os.environ.get("SIMGPU_NO_PINNING"):
+        return 2  # cudaErrorMemoryAllocation
+    _contexts.add(current_device())
+    return _library.simgpu_register(ctypes.c_size_t(address), ctypes.c_size_t(size))
+
+
+def cudart():
+    return types.SimpleNamespace(
+        cudaHostRegister=_register_memory, cudaHostUnregister=lambda address: _register_memory(address, 0)
+    )
 
 
 def __getattr__(name):
@@ -192,7 +236,6 @@ class Event(torch.Event):
 
 
 init = _lazy_init
-manual_seed_all = manual_seed
 default_stream = current_stream
 random = sys.modules[__name__]
 OutOfMemoryError = torch.OutOfMemoryError
@@ -211,7 +254,7 @@ get_device_name = _constant(NAME)
 get_device_capability = _constant((7, 0))
 get_amp_supported_dtype = _constant([torch.float16, torch.bfloat16])
 
-torch._C._cuda_hasPrimaryContext = _contexts.__contains__
+torch._C._cuda_hasPrimaryContext = lambda index: index in _contexts or bool(_library.simgpu_has_memory(index))
 torch.utils.rename_privateuse1_backend(NAME)
 _library = ctypes.CDLL(os.environ["SIMGPU_HOME"] + "/device.so")
 _library_with_gil = ctypes.PyDLL(_library._name)
@@ -219,7 +262,6 @@ _library.simgpu_spin.argtypes = _library_with_gil.simgpu_spin.argtypes = [ctypes
 _library.simgpu_start(device_count(), _wait_for_device)
 torch._register_device_module(NAME, sys.modules[__name__])
 torch.utils.generate_methods_for_privateuse1_backend(for_storage=True)
-_generator = torch.ops.simgpu.default_generator()
 _aten = torch.library.Library("aten", "IMPL")  # Without this, `Module.to` replaces parameters and unties weights.
 _aten.impl("_has_compatible_shallow_copy_type", lambda a, b: not (a.is_meta or b.is_meta), "PrivateUse1")
 _from_dlpack = torch.utils.dlpack.from_dlpack  # It refuses a renamed device. A copy stands in for the alias.

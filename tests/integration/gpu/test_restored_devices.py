@@ -1,0 +1,37 @@
+"""A restore puts the state back on the GPUs and into the memory where it was."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+
+import pytest
+
+from support.gpu.jobs import PROGRAMS, USES_REAL_GPUS, build_gpu_environment, list_restored_snapshots, parse_results
+from support.harness.local_run import build_environment
+
+pytestmark = pytest.mark.torch
+
+ONE_RANK = {"workers": 1, "processesPerWorker": 1, "devices": 2, "recovery": {"resumeLoops": True}}
+
+
+def test_state_of_one_process(tmp_path):
+    checks = [
+        "optimizer_returns_to_each_gpu",
+        "values_return_to_each_gpu",
+        "optimizer_keeps_its_addresses",
+        "each_generator_is_restored",
+        "save_leaves_cudnn_dropout_alone",
+    ]
+    if not USES_REAL_GPUS:
+        checks += ["other_streams_are_awaited", "posted_receive_does_not_block"]
+    env = build_environment(build_gpu_environment(2))
+    subprocess.run([sys.executable, PROGRAMS / "restored_devices.py", *checks], env=env, cwd=tmp_path, check=True)
+
+
+@pytest.mark.more
+@pytest.mark.parametrize("layout", ["split", "second"])
+def test_rank_on_other_gpus_recovers_exactly(gpus, layout):
+    run = gpus.run("two_gpus", f"{layout} kill:0:28", snapshot_steps=5, **ONE_RANK)
+    assert list_restored_snapshots(run.log) == [25]
+    assert parse_results(run.log) == parse_results(gpus.run_undisturbed("two_gpus", layout, **ONE_RANK))
