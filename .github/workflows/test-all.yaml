@@ -26,13 +26,13 @@ jobs:
           - {level: all, part: gloo}
           - {level: all, part: local}
           - {level: all, part: gpu}
-          - {level: all, part: oldest-torch}
-          - {level: all, part: torch-2.15}
           - {level: all, part: server}
           - {level: all, part: cluster}
           - {level: release, part: libraries}
           - {level: release, part: recipes}
+          - {level: release, part: oldest-torch}
           - {level: release, part: torch-2.14}
+          - {level: release, part: torch-2.15}
           - {level: release, part: lowest}
           - {level: release, part: newest}
           - {level: release, part: server-1.37}

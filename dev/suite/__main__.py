@@ -1,7 +1,8 @@
 """Run the parts of one level of tests, continue after a failed one, and print the progress and a summary.
 
-Each part's output, JUnit reports and pytest cache are in build/tests/LEVEL. With the variable CI set, a part that
-cannot run on this machine fails instead of being skipped.
+Each part's output, JUnit reports and pytest cache are in build/tests/LEVEL, and durations.tsv there lists every test
+of the last run, slowest first. With the variable CI set, a part that cannot run on this machine fails instead of being
+skipped.
 """
 
 from __future__ import annotations
@@ -33,15 +34,17 @@ from dev.suite.parts import LEVELS, Part, Selection
 MAKE = ("make", "--no-print-directory")
 CLUSTER = (sys.executable, "-m", "dev.cluster")
 PROGRESS_SECONDS = 20.0
+SLOWEST_TESTS = 10
 
 
 @dataclass
 class Result:
-    """The outcome of a part, with its lines in the summary."""
+    """The outcome of a part, with its lines in the summary and the seconds of each test, including its fixtures."""
 
     outcome: Literal["passed", "failed", "skipped"]
     lines: list[str] = field(default_factory=list)
     seconds: float = 0.0
+    durations: dict[str, float] = field(default_factory=dict)
 
 
 @dataclass(frozen=True)
@@ -135,7 +138,8 @@ class PartRunner:
         if (self._settings.options and cases) or "--lf" in self._settings.options:
             codes.discard(pytest.ExitCode.NO_TESTS_COLLECTED)
         lines = [*_summarize_cases(cases), *(f"pytest exited with {code}" for code in codes - {0, 1})]
-        return Result("failed" if any(codes) else "passed", lines)
+        durations = {_name_case(case): float(case.get("time", 0)) for case in cases}
+        return Result("failed" if any(codes) else "passed", lines, durations=durations)
 
     def _run_pytest(self, selection: Selection, report: Path) -> int:
         settings = self._settings
@@ -160,13 +164,17 @@ class PartRunner:
             ).returncode
 
 
+def _name_case(case: ElementTree.Element) -> str:
+    return f"{case.get('classname', '').replace('.', '/')}.py::{case.get('name')}"
+
+
 def _summarize_cases(cases: Sequence[ElementTree.Element]) -> list[str]:
     """Return the counts of JUnit test cases, followed by the failures and the reasons for skips."""
     failures = []
     skips = Counter[str]()
     for case in cases:
         if any(child.tag in ("failure", "error") for child in case):
-            failures.append(f"failed: {case.get('classname', '').replace('.', '/')}.py::{case.get('name')}")
+            failures.append(f"failed: {_name_case(case)}")
         elif (skip := case.find("skipped")) is not None:
             skips[skip.get("message", "")] += 1
     counts = {"failed": len(failures), "passed": len(cases) - len(failures) - skips.total(), "skipped": skips.total()}
@@ -196,6 +204,17 @@ def run_parts(parts: Mapping[str, Part], settings: Settings, concurrency: int) -
     return {runner.name: future.result() for future, runner in runners.items()}
 
 
+def record_durations(results: Mapping[str, Result], file: Path) -> None:
+    """Write the seconds, the part and the name of each test to `file`, slowest first, and print the first ones."""
+    rows = [(seconds, part, test) for part, result in results.items() for test, seconds in result.durations.items()]
+    rows.sort(reverse=True)
+    file.write_text("".join(f"{seconds:.3f}\t{part}\t{test}\n" for seconds, part, test in rows))
+    if rows:
+        print(f"\n==> the slowest tests ({file.name} lists all)")
+    for seconds, _, test in rows[:SLOWEST_TESTS]:
+        print(f"{seconds:7.1f} s  {test}")
+
+
 def main() -> int:
     """Run the parts on the command line, and return 1 if one failed."""
     parser = argparse.ArgumentParser(prog="python -m dev.suite", description=__doc__)
@@ -216,6 +235,7 @@ def main() -> int:
     print(f"\n==> [{time.strftime('%H:%M:%S')}] {', '.join(names)} (logs are in {folder})", flush=True)
     results = run_parts({name: known[name] for name in names if name not in level.concurrent}, settings, 1)
     results |= run_parts({name: known[name] for name in names if name in level.concurrent}, settings, len(names))
+    record_durations(results, settings.folder / "durations.tsv")
     print(f"\n==> [{time.strftime('%H:%M:%S')}] summary")
     for name, result in results.items():
         print(f"{name:20}{result.outcome:8}{result.seconds / 60:5.1f} min  " + "\n    ".join(result.lines))

@@ -188,8 +188,6 @@ _ALL_PARTS = {
     "gloo": Part([Selection(_GLOO, _ALL)]),
     "local": Part([Selection(_LOCAL, _ALL)]),
     "gpu": Part([Selection(_GPU, _ALL)]),
-    "oldest-torch": _use_old_torch("2.8", _CLIENTS),
-    "torch-2.15": Part([_INSTALLED_TORCH, _CLIENTS, *_select_quick(_GLOO)], stack=_use_torch("2.15")),
     "server": Part([Selection(_SERVER, _ALL, ("--dist=loadgroup",))], "server"),
     "cluster": Part(_select_cluster(_ALL), "cluster"),
 }
@@ -208,8 +206,10 @@ _CLI_TESTS = (
 _RELEASE_PARTS = {
     "libraries": Part([Selection(("tests",), "release", ignored=(*_SERVER, *_CLUSTER))]),
     "recipes": Part([], stack=Stack(before=("compatibility",))),
+    "oldest-torch": _use_old_torch("2.8", _CLIENTS),
     # A `Task` needs torch 2.14.
     "torch-2.14": _use_old_torch("2.14", _TASKS, _CLIENTS),
+    "torch-2.15": Part([_INSTALLED_TORCH, _CLIENTS, *_select_quick(_GLOO)], stack=_use_torch("2.15")),
     "lowest": Part(
         [Selection(_CLI_TESTS, _CI), Selection(_LOCAL, options=("-n0", "-k", "rerun_resumes_only_the_same_task"))],
         stack=Stack(before=("lowest-venv",), venv=".venv/other"),

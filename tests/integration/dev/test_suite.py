@@ -13,7 +13,7 @@ import yaml
 
 from dev.cluster.paths import REPOSITORY
 from dev.lint_workflows import WORKFLOWS
-from dev.suite.__main__ import Settings, run_parts
+from dev.suite.__main__ import Result, Settings, record_durations, run_parts
 from dev.suite.parts import LEVELS, Part, Selection, Stack
 from support.cases import skip_unless_ci
 
@@ -106,6 +106,7 @@ def test_run_continues_and_repeats_failures(
     a, b = run_parts(parts, settings, concurrency=2).values()
     assert (a.outcome, b.outcome) == ("failed", "passed")
     assert a.lines == ["1 failed, 1 passed, 1 skipped", "failed: test_a.py::test_teardown", "skipped 1: no tool"]
+    assert set(b.durations) == {"test_b.py::test_other"}
     printed = capsys.readouterr().out
     assert "ERROR at teardown of test_teardown" in printed
     assert "a: finished (failed)" in printed and "b: finished (passed)" in printed
@@ -113,6 +114,22 @@ def test_run_continues_and_repeats_failures(
     (tmp_path / "repaired").touch()
     a, b = run_parts(parts, replace(settings, options=["--lf", "--lfnf=none"]), concurrency=2).values()
     assert (a.outcome, a.lines, b.outcome, b.lines) == ("passed", ["1 passed"], "passed", ["no tests ran"])
+
+
+def test_slowest_tests_come_first(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    results = {
+        "a": Result("passed", durations={f"fast[{index}]": index / 100 for index in range(20)}),
+        "b": Result("failed", durations={"slow": 12.0}),
+    }
+    record_durations(results, tmp_path / "durations.tsv")
+    rows = (tmp_path / "durations.tsv").read_text().splitlines()
+    assert (len(rows), rows[:2]) == (21, ["12.000\tb\tslow", "0.190\ta\tfast[19]"])
+    printed = capsys.readouterr().out
+    assert "12.0 s  slow" in printed and "fast[0]" not in printed
+
+
+def test_only_the_release_tests_other_versions() -> None:
+    assert all(is_locked(part) for name, level in LEVELS.items() if name != "release" for part in level.parts.values())
 
 
 def test_interrupt_starts_no_further_session(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

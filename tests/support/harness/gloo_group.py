@@ -9,7 +9,7 @@ from collections.abc import Callable
 from typing import Any
 
 from dev.ports import allocate_port
-from support.harness.gloo_ranks import DEADLINE, MP_CONTEXT
+from support.harness.gloo_ranks import DEADLINE, MP_CONTEXT, start_process
 
 Scenario = Callable[..., Any]
 """An importable function (join_group, *args) with a picklable result.
@@ -24,7 +24,7 @@ def run_on_ranks(world: int, scenario: Scenario, *args: Any) -> list[Any]:
     ports = [MP_CONTEXT.Queue() for _ in range(world)]
     ranks = [MP_CONTEXT.Process(target=_rank, args=(results, ports, r, world, scenario, args)) for r in range(world)]
     for rank in ranks:
-        rank.start()
+        start_process(rank)
     by_rank: dict[int, Any] = {}
     try:
         while len(by_rank) < world:

@@ -17,6 +17,7 @@ from collections import defaultdict
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import asdict, dataclass, field, replace
 from multiprocessing.connection import Connection
+from multiprocessing.process import BaseProcess
 from pathlib import Path
 from types import EllipsisType
 from typing import Any
@@ -41,11 +42,27 @@ USER = "TEST_RANK_UID"
 """The environment variable with the UID that a rank switches to."""
 DEADLINE = 90.0
 """The default limit for a wait, in seconds. It is exceeded only if a rank hangs or the machine is very slow."""
+IMPORT_SECONDS = 900.0
+"""Ends a test whose fork server hangs."""
 
 # This must precede the import of torch. Spinning threads would slow down all ranks.
 os.environ["OMP_NUM_THREADS"] = "1"
 MP_CONTEXT = multiprocessing.get_context("forkserver")
 MP_CONTEXT.set_forkserver_preload(["tests.preload"])
+
+
+def start_process(process: BaseProcess) -> None:
+    """Start a process of `MP_CONTEXT`, without counting the wait for its fork server against the test's time limit.
+
+    The first start waits until the server has imported torch, which takes minutes on a busy machine with a cold disk.
+    """
+    remaining, _ = signal.getitimer(signal.ITIMER_REAL)  # This is the timer of pytest-timeout.
+    if remaining:
+        signal.setitimer(signal.ITIMER_REAL, remaining + IMPORT_SECONDS)
+    try:
+        process.start()
+    finally:
+        signal.setitimer(signal.ITIMER_REAL, remaining)
 
 
 @dataclass
@@ -259,7 +276,7 @@ class Ranks:
         reader, writer = MP_CONTEXT.Pipe(duplex=self._supervised)
         self._logs.mkdir(parents=True, exist_ok=True)
         process = MP_CONTEXT.Process(target=rank_main, args=(env, writer, str(self._logs / f"rank-{rank}.log")))
-        process.start()
+        start_process(process)
         self._started += 1
         writer.close()
         threading.Thread(target=self._listen, args=(rank, reader), daemon=True).start()

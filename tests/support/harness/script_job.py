@@ -51,7 +51,7 @@ from disttrain_runtime.agent.ranks.cleanup import kill_process_group
 from disttrain_runtime.agent.ranks.snapshot_memory import SnapshotMemory
 from disttrain_runtime.checkpoint.step_rows import StepRowWriter
 from disttrain_runtime.rank.heartbeat import HeartbeatPage
-from support.harness.gloo_ranks import DEADLINE, MP_CONTEXT, RankMessages
+from support.harness.gloo_ranks import DEADLINE, MP_CONTEXT, RankMessages, start_process
 
 PEER_SECONDS = 5.0
 """How long the peers of a failed rank may take to notice it and exit."""
@@ -331,7 +331,7 @@ class _Rank:
         environment[contract.HEARTBEAT_FILE] = self._page.path
         self.process = MP_CONTEXT.Process(target=_run_script, args=(argv, environment, theirs, log))
         with theirs:
-            self.process.start()
+            start_process(self.process)
 
     def poll(self) -> int | None:
         """Return the exit code. Like the agent, end the rank's loader workers, which keep its sockets open."""
