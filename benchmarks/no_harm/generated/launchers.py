@@ -21,7 +21,7 @@ import torch.distributed.run
 
 from benchmarks.checkout import build_environment
 from benchmarks.no_harm.generated.judge import RunRecord
-from benchmarks.no_harm.generated.recipes import Recipe
+from benchmarks.no_harm.generated.recipes import TIME_SCALE, Recipe
 from benchmarks.no_harm.generated.records import read_record
 from benchmarks.no_harm.generated.source import write_program
 
@@ -95,6 +95,8 @@ def launch_torchrun(recipe: Recipe) -> None:
 
 def launch_disttrain(recipe: Recipe) -> None:
     """Replace this process with a local job that runs `train.py`."""
+    # An import of the variable's name would load the installed disttrain into this process.
+    os.environ["_DISTTRAIN_TIME_SCALE"] = str(TIME_SCALE)
     with Path("../job.json").open("w") as job:
         os.dup2(job.fileno(), 1)
     os.execv(

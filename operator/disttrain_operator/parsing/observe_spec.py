@@ -22,6 +22,7 @@ from disttrain_contract import env, names
 from disttrain_contract.failures import FailureClass
 from disttrain_contract.launch_line import count_line_processes
 from disttrain_contract.strategy import ALL_REDUCE, StrategyConfig, strategy_from_json
+from disttrain_contract.time_limits import scale_limit
 from disttrain_operator.core.model import ClaimSpec, CleanPodPolicy, Job, PreflightSpec, Rule, RuleAction, Spec
 from disttrain_operator.core.template import PodTemplate
 from disttrain_operator.manifests import raw, runtime
@@ -29,7 +30,7 @@ from disttrain_operator.manifests.template import sum_requests
 
 Raw = Mapping[str, Any]
 
-DEFAULT_EVERY_SECONDS = 60.0
+DEFAULT_EVERY_SECONDS = scale_limit(60.0)
 """The time until the first checkpoint of a job that sets no interval. The runtime chooses the later ones."""
 DEFAULT_GRACE_SECONDS = 30
 """The Kubernetes default."""

@@ -7,7 +7,6 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks.no_harm.generated.product import export_product
 from dev.access import REPOSITORY
 
 pytestmark = pytest.mark.torch
@@ -28,16 +27,11 @@ HABITS = {
 }
 
 
-@pytest.fixture(scope="module")
-def product(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    return export_product(tmp_path_factory.mktemp("product"))
-
-
 @pytest.mark.more
 @pytest.mark.parametrize("seed", HABITS)
-def test_script_is_not_worse_than_under_torchrun(seed: int, product: Path, tmp_path: Path) -> None:
+def test_script_is_not_worse_than_under_torchrun(seed: int, tmp_path: Path) -> None:
     # A process has one fork server, and the ranks of other tests need other modules in it.
-    subprocess.run([sys.executable, "-c", RUN_SEED, str(seed), product, tmp_path], cwd=REPOSITORY, check=True)
+    subprocess.run([sys.executable, "-c", RUN_SEED, str(seed), REPOSITORY, tmp_path], cwd=REPOSITORY, check=True)
     result = pickle.loads((tmp_path / "result.pickle").read_bytes())
     print((tmp_path / f"{seed}/disttrain/log").read_text())
     assert result.recipe.habits == HABITS[seed], "the generator has changed, so choose a seed with these habits"

@@ -5,11 +5,9 @@ import pytest
 from benchmarks.no_harm.generated import verdicts
 from benchmarks.no_harm.generated.compatibility import judge_kill
 from benchmarks.no_harm.generated.judge import Restart, RunRecord, find_needless_stop, list_harms, parse_restarts
-from benchmarks.no_harm.generated.product import LIMITS, scale_constants
 from benchmarks.no_harm.generated.recipes import HABITS, SIZINGS, UNEVEN, draw_healthy_recipe, draw_recipe
 from benchmarks.no_harm.generated.source import render_script
 from benchmarks.no_harm.generated.states import KINDS, PLACES
-from dev.access import REPOSITORY
 
 LOG = "run_dir/train.log"
 GOOD = RunRecord(has_succeeded=True, weights=[[1.0, 2.0]], files={LOG: frozenset({"1", "2"})})
@@ -139,14 +137,3 @@ def test_verdicts_accumulate_for_each_version(tmp_path, monkeypatch):
         verdicts.VerdictStore(version).write("healthy", key, verdict)
     assert verdicts.VerdictStore("a").read("healthy") == {"1": verdict, "2": verdict}
     assert verdicts.VerdictStore("a").read("generated") == {}
-
-
-def test_limits_are_scaled():
-    assert scale_constants("A, B = 1.0, 2.0\nC = 3\n", "A, B") == "A, B = 0.05 * (1.0), 0.05 * (2.0)\nC = 3\n"
-    with pytest.raises(ValueError, match="assignment to A, but found 0"):
-        scale_constants("C = 3\n", "A")
-
-
-@pytest.mark.parametrize("name", LIMITS)
-def test_product_has_the_limits(name):
-    compile(scale_constants((REPOSITORY / name).read_text(), LIMITS[name]), name, "exec")

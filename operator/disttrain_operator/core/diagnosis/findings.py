@@ -13,6 +13,7 @@ from datetime import datetime, timedelta
 from disttrain_contract.agent_protocol import Assignment
 from disttrain_contract.failures import FailureClass
 from disttrain_contract.messages import FIRST_STEPS, Finding
+from disttrain_contract.time_limits import scale_limit
 from disttrain_operator.core.actions import Assign, Event, Plan
 from disttrain_operator.core.conditions import WarningType
 from disttrain_operator.core.diagnosis import fallback, faults, hangs, restart_safety, uneven_steps
@@ -30,7 +31,7 @@ from disttrain_operator.core.model import (
 from disttrain_operator.core.warnings import find_warning
 from disttrain_operator.core.workers import group, memory, program, progress, relocation
 
-LONG_PAUSE = timedelta(minutes=30)
+LONG_PAUSE = timedelta(seconds=scale_limit(1800))
 """A pause that has never been seen to end is allowed for this long, which is the default timeout of torch's groups."""
 SLOWER_FACTOR = 1.5
 """After a move that has not helped, only a rank that is this much slower again is moved."""

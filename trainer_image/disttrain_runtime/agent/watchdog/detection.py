@@ -20,10 +20,11 @@ from disttrain_contract.stall import (
     Severity,
     Stall,
 )
+from disttrain_contract.time_limits import scale_limit
 from disttrain_runtime.agent.watchdog.timers import POLL_SECONDS, USER_PHASES, StallTimer, is_in_collective
 from disttrain_runtime.rank.heartbeat import HeartbeatRecord
 
-WARNING_SECONDS, HANG_SECONDS, BUSY_SECONDS = 30.0, 120.0, 600.0
+WARNING_SECONDS, HANG_SECONDS, BUSY_SECONDS = map(scale_limit, (30.0, 120.0, 600.0))
 """The default limits for a warning, for an idle rank for which others wait, and for any other rank."""
 PAUSE_FACTOR = 3.0
 """The default limits rise to this multiple of a step, and of the longest pause after which the rank has continued."""
