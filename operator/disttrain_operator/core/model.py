@@ -12,7 +12,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from datetime import datetime, timedelta
-from enum import StrEnum
+from enum import IntEnum, StrEnum, auto
 from math import inf
 from types import MappingProxyType
 
@@ -491,7 +491,7 @@ class RestartSafety:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class TorchrunFallback:
-    """The first incarnation without a restore, and the failure that has led to it. See `torchrun_fallback`."""
+    """The first incarnation without a restore, and the failure that has led to it. See `source`."""
 
     incarnation: int
     step: int
@@ -524,6 +524,27 @@ class NodeProblem:
     description: str
     blocks_scheduling: bool = False
     """Whether it already keeps new pods off the node."""
+
+
+class Source(IntEnum):
+    """The state from which an incarnation starts, in the order of the training that it repeats."""
+
+    MEMORY = auto()
+    """The newest state, which is usually a snapshot. The ranks start without running the command again."""
+    MEMORY_AGAIN = auto()
+    """The same state without that shortcut, which may have caused the previous attempt to fail."""
+    INCOMPLETE = auto()
+    """The newest state without its position in the data, or without the runtime's additions."""
+    CHECKPOINT = auto()
+    """The newest checkpoint. The snapshot is dropped."""
+    EARLIER = auto()
+    """The newest checkpoint from before the state became incomplete."""
+    OWN_RESUME = auto()
+    """The state that the program loads by itself, or step 0 if it has no such code."""
+    UNPROTECTED = auto()
+    """The same, and the job takes no more snapshots or checkpoints, as under torchrun."""
+    STOP = auto()
+    """None. The job fails, and keeps all of its state."""
 
 
 class SnapshotUse(StrEnum):
@@ -723,7 +744,7 @@ class Status:
     snapshot: SnapshotReport | None = None
     """The newest snapshot of the training state. None if the ranks take none."""
     snapshot_use: SnapshotUse | None = None
-    """How this incarnation starts from a snapshot, or None if it expects none. See `memory`."""
+    """How this incarnation starts from a snapshot, or None if it expects none. See `source`."""
     training: Training | None = None
     """The furthest training in which a command has made a step, and so the one that a restart has to continue."""
     startup_seconds: float | None = None

@@ -27,11 +27,11 @@ from disttrain_operator.core import admission, conditions, timing
 from disttrain_operator.core.actions import Action, Assign, CreateClaim, CreateService, DeletePod, Plan
 from disttrain_operator.core.conditions import ConditionType, WarningType
 from disttrain_operator.core.diagnosis import (
+    attempt,
     bugs,
     devices,
     evidence,
     failure,
-    fallback,
     faults,
     findings,
     first_step,
@@ -204,8 +204,8 @@ def _check_method(observed: ObservedJob, now: datetime) -> Plan | None:
     if observed.job.status.snapshot_use is None and program.has_resumed(observed.job.spec, observed.job.status):
         return None
     status = progress.apply_reports(observed, now)
-    method = fallback.find_pending_method(observed, status)
-    if method is None or (obstacle := fallback.describe_obstacle(observed, status, now)) is None:
+    method = attempt.find_pending_method(observed, status)
+    if method is None or (obstacle := attempt.describe_obstacle(observed, status, now)) is None:
         return None
     if update.is_pending(observed, status, now):  # The next method would give up the snapshot.
         return finish.fail(observed, status, now, update.FAILED, update.describe_failure(obstacle))
@@ -301,7 +301,7 @@ def _reconcile_group(observed: ObservedJob, now: datetime, *, observe_only: bool
         None if observe_only else status.gang.release_at,
         standby.next_requeue(observed, status, now),
         _find_next_diagnosis(observed, now),
-        fallback.next_timeout_check(observed, status, now),
+        attempt.next_timeout_check(observed, status, now),
         None if observe_only else volume_hang.compute_mount_deadline(status, now),
         pause_deadline if pause_deadline is not None and pause_deadline > now else None,
         first_step.next_warning(observed, status, now),
@@ -332,7 +332,7 @@ def _handle_failures(observed: ObservedJob, failures: tuple[MemberFailure, ...],
     kubelet_may_explain = cause.seconds_ago < _KUBELET_REASON_SECONDS
     if kubelet_may_explain and (killed := failure.find_unexplained_kill(observed, cause)):
         return _wait_for(observed, killed, cause, now)
-    if cause.failure_class is FailureClass.RECOVERY and fallback.find_pending_method(observed, observed.job.status):
+    if cause.failure_class is FailureClass.RECOVERY and attempt.find_pending_method(observed, observed.job.status):
         return restart.restart_or_fail(observed, cause, _find_pods_to_replace(observed, failures), now)
     if cause.is_secondary:
         if suspects := failure.find_suspects(observed):

@@ -25,7 +25,7 @@ from disttrain_contract.rollback import IncompleteState, Repetition
 from disttrain_contract.stall import Stall
 from disttrain_operator.core.diagnosis import evidence
 from disttrain_operator.core.model import ContainerExit, Job, ObservedJob, Pod, RuleAction, Symptom
-from disttrain_operator.core.workers import graceful_stop, group, memory, silence
+from disttrain_operator.core.workers import graceful_stop, group, silence
 from disttrain_operator.core.workers.members import all_member_pods, member_indices
 
 _POD_DISK_HINT = (
@@ -122,6 +122,14 @@ class MemberFailure:
         """Whether SIGKILL or SIGTERM ended the rank. Other signals are crashes."""
         return self.failure_class is FailureClass.SIGNAL and self.exit_code in (_SIGKILL_EXIT_CODE, _SIGTERM_EXIT_CODE)
 
+    def describe(self) -> str:
+        """Return the message with its origin, which is named only once."""
+        names_origin = self.rank is None and f"pod {self.pod}" in self.message
+        if names_origin or not self.pod or self.failure_class is FailureClass.STRAGGLER:
+            return self.message
+        origin = f"rank {self.rank} on {self.pod}" if self.rank is not None else self.pod
+        return f"{origin}: {self.message}"
+
 
 def find_failures(observed: ObservedJob) -> tuple[MemberFailure, ...]:
     """Return the failures of members in the current incarnation that the status has not recorded yet."""
@@ -199,7 +207,7 @@ def find_replaceable_terminating_members(observed: ObservedJob) -> tuple[MemberF
         return ()
     ready = [pod for pod in alive if group.is_ready(pod)]
     can_shrink = job.spec.min_workers is not None and len(ready) >= job.spec.min_workers
-    if not (any(map(memory.has_snapshot, ready)) and (can_shrink or group.ready_standbys(observed))):
+    if not (any(map(group.has_snapshot, ready)) and (can_shrink or group.ready_standbys(observed))):
         return ()
     return tuple(_from_dead_pod(pod, job) for pod in leaving)
 

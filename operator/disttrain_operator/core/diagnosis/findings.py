@@ -16,7 +16,7 @@ from disttrain_contract.messages import FIRST_STEPS, Finding
 from disttrain_contract.time_limits import scale_limit
 from disttrain_operator.core.actions import Assign, Event, Plan
 from disttrain_operator.core.conditions import WarningType
-from disttrain_operator.core.diagnosis import fallback, faults, hangs, restart_safety, uneven_steps
+from disttrain_operator.core.diagnosis import attempt, faults, hangs, restart_safety, uneven_steps
 from disttrain_operator.core.diagnosis.escalation import Conclusion, Experiment
 from disttrain_operator.core.diagnosis.failure import MemberFailure
 from disttrain_operator.core.model import (
@@ -29,7 +29,7 @@ from disttrain_operator.core.model import (
     Tolerance,
 )
 from disttrain_operator.core.warnings import find_warning
-from disttrain_operator.core.workers import group, memory, program, progress, relocation
+from disttrain_operator.core.workers import group, program, progress, relocation
 
 LONG_PAUSE = timedelta(seconds=scale_limit(1800))
 """A pause that has never been seen to end is allowed for this long, which is the default timeout of torch's groups."""
@@ -208,7 +208,7 @@ def _find_hang(observed: ObservedJob, now: datetime) -> MemberFailure | None:
         return None
     if hang.pause_location is None or _is_timeout_enforced(observed):
         return hang
-    if fallback.is_waiting_for_pause(observed, progress.apply_reports(observed, now)):
+    if attempt.is_waiting_for_pause(observed, progress.apply_reports(observed, now)):
         return None
     if observed.job.status.find_tolerance(FailureClass.HANG, hang.pause_location) is None:
         return replace(hang, symptom=Symptom.PAUSE)
@@ -223,7 +223,7 @@ def announce_restart(observed: ObservedJob, found: hangs.GroupStall) -> str:
     if found.is_hung or is_tolerated or job.status.finished or job.spec.has_rule_for(FailureClass.HANG):
         return ""
     if job.spec.only_warns_of(FailureClass.HANG) or not any(
-        map(memory.has_snapshot, group.member_pods(observed).values())
+        map(group.has_snapshot, group.member_pods(observed).values())
     ):
         return ""
     if obstacle := restart_safety.find_obstacle(observed, job.status):
@@ -256,7 +256,7 @@ def _describe_hang_obstacle(observed: ObservedJob, hang: MemberFailure) -> str |
     is_restarting = not program.has_resumed(job.spec, job.status) and progress.find_progress(observed) is None
     if hang.pause_location is None and (is_restarting or job.spec.runs_task):  # It waits for no code of the user's.
         return None
-    has_snapshot = not job.status.finished and any(map(memory.has_snapshot, group.member_pods(observed).values()))
+    has_snapshot = not job.status.finished and any(map(group.has_snapshot, group.member_pods(observed).values()))
     if not has_snapshot and not job.spec.runs_task:
         return "there is no snapshot to return to"
     return restart_safety.find_obstacle(observed, job.status)

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from datetime import datetime, timedelta
 
-from disttrain_operator.core.diagnosis import fallback
+from disttrain_operator.core.diagnosis import attempt
 from disttrain_operator.core.model import ObservedJob, Status
 from disttrain_operator.core.workers import group, program, progress
 from disttrain_operator.core.workers.members import list_current_reports
@@ -36,7 +36,7 @@ def _find_deadline(observed: ObservedJob, status: Status, now: datetime) -> date
         return None
     if not progress.has_all_reports(observed) or not all(map(group.is_ready, group.member_pods(observed).values())):
         return None  # The ranks may be training unobserved.
-    return fallback.find_deadline(observed, status, _compute_limit(observed, status), now)
+    return attempt.find_deadline(observed, status, _compute_limit(observed, status), now)
 
 
 def _has_trained(observed: ObservedJob, status: Status) -> bool:
@@ -55,4 +55,4 @@ def _compute_limit(observed: ObservedJob, status: Status) -> timedelta:
     """Give more time to ranks that compute, if their startup time is unknown or they may be skipping data."""
     may_be_slow = status.progress is None or progress.find_restore(observed) is not None
     is_preparing = may_be_slow and not all(report.is_idle for report in list_current_reports(observed))
-    return fallback.compute_timeout(observed) * (fallback.BUSY_FACTOR if is_preparing else 1)
+    return attempt.compute_timeout(observed) * (attempt.BUSY_FACTOR if is_preparing else 1)

@@ -11,8 +11,7 @@ import math
 from dataclasses import replace
 
 from disttrain_contract.rollback import EVERY_STEP, MAX_CAUSE, IncompleteState, Rollback
-from disttrain_operator.core.diagnosis.source import Source
-from disttrain_operator.core.model import Status
+from disttrain_operator.core.model import Source, Status
 
 MIN_LIMIT_SECONDS = 600.0
 LIMIT_FRACTION = 0.1

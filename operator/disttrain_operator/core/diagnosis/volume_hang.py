@@ -16,7 +16,7 @@ from disttrain_operator.core.conditions import WarningType
 from disttrain_operator.core.diagnosis.failure import MemberFailure
 from disttrain_operator.core.model import ObservedJob, Pod, Status, Symptom
 from disttrain_operator.core.warnings import clear_warnings, find_warning, set_warning
-from disttrain_operator.core.workers import graceful_stop, group, memory
+from disttrain_operator.core.workers import graceful_stop, group
 from disttrain_operator.core.workers.members import member_indices
 
 MOUNT_TIMEOUT, MAX_MOUNT_TIMEOUT = timedelta(minutes=2), timedelta(minutes=10)
@@ -56,8 +56,8 @@ def _find_replaceable_pods(observed: ObservedJob) -> list[Pod]:
     others = [pod for pod in members if pod.node != affected[0].node]
     if not others or len(members) < len(member_indices(observed.job)) or not all(map(group.is_ready, others)):
         return []
-    has_snapshot = all(map(memory.has_snapshot, others))
-    has_nothing_to_lose = is_blocking_restart(observed) and not any(map(memory.has_snapshot, affected))
+    has_snapshot = all(map(group.has_snapshot, others))
+    has_nothing_to_lose = is_blocking_restart(observed) and not any(map(group.has_snapshot, affected))
     return affected if has_snapshot or has_nothing_to_lose else []
 
 

@@ -16,10 +16,11 @@ from disttrain_contract.agent_protocol import AgentState
 from disttrain_operator.core import conditions, timing
 from disttrain_operator.core.actions import Plan
 from disttrain_operator.core.conditions import ConditionType
+from disttrain_operator.core.diagnosis import source
 from disttrain_operator.core.model import ObservedJob, Pod, Status
 from disttrain_operator.core.recovery import membership
 from disttrain_operator.core.reporting.status import set_job_condition
-from disttrain_operator.core.workers import group, memory, program, progress, relocation
+from disttrain_operator.core.workers import group, program, progress, relocation
 from disttrain_operator.core.workers.members import has_incomplete_state, list_current_reports, member_indices
 
 GROW_AFTER = timedelta(seconds=10)
@@ -73,7 +74,7 @@ def start_resize(observed: ObservedJob, status: Status, members: tuple[int, ...]
         status,
         incarnation=incarnation,
         members=members,
-        snapshot_use=memory.choose_snapshot_use(observed, status, members),
+        snapshot_use=source.choose_snapshot_use(observed, status, members),
         replacing=membership.extend_replacing(observed, members),
         resized_at_step=max((s for s in (step, status.resized_at_step) if s is not None), default=None),
         lost_steps=None,

@@ -16,7 +16,7 @@ from disttrain_contract.names import pod_name
 from disttrain_operator.core.actions import Assign
 from disttrain_operator.core.conditions import ConditionType, is_true
 from disttrain_operator.core.model import ObservedJob, Pod, Status
-from disttrain_operator.core.workers import group, memory, program, progress, relocation, silence, versions
+from disttrain_operator.core.workers import group, program, progress, relocation, silence, versions
 from disttrain_operator.core.workers.members import all_member_pods, member_indices
 
 WARM_UP_SECONDS = 10.0
@@ -104,7 +104,7 @@ def _select_snapshot_holders(observed: ObservedJob, candidates: tuple[int, ...],
 def _find_stateless_workers(observed: ObservedJob) -> set[int]:
     """Return the index of the worker that failed last, unless it has a snapshot or has restored its state since."""
     last = observed.job.status.last_recovery
-    pods = (pod for pod in observed.pods if not memory.has_snapshot(pod))
+    pods = (pod for pod in observed.pods if not group.has_snapshot(pod))
     return {p.index for p in pods if last is not None and last.restored_step is None and p.name == last.pod}
 
 
@@ -170,7 +170,7 @@ def _can_move(observed: ObservedJob, status: Status, evicted: Pod | None = None)
     is_starting = program.is_managed(spec, status) and progress.find_progress(observed) is None
     if evicted is None and (is_starting or not program.has_resumed(spec, status)):
         return False
-    return all(map(memory.takes_snapshots, pods)) or not program.takes_snapshots(status.instrumentation)
+    return all(map(group.takes_snapshots, pods)) or not program.takes_snapshots(status.instrumentation)
 
 
 def _has_ready_target(observed: ObservedJob) -> bool:

@@ -22,7 +22,7 @@ from disttrain_operator.core.actions import Assign, Event, Plan
 from disttrain_operator.core.lifecycle import gang
 from disttrain_operator.core.model import MAX_CAUSE_LENGTH, ObservedJob, Pod, Replacement, SnapshotUse, Status
 from disttrain_operator.core.recovery import membership
-from disttrain_operator.core.workers import group, memory, relocation, versions
+from disttrain_operator.core.workers import group, relocation, versions
 from disttrain_operator.core.workers.members import member_indices
 
 ROOM_TIME = timedelta(seconds=30)
@@ -163,7 +163,7 @@ def _describe_lack_of_room(observed: ObservedJob) -> str:
 
 
 def _has_state(observed: ObservedJob, pod: Pod) -> bool:
-    return memory.has_snapshot(pod) and observed.job.status.snapshot_use is not SnapshotUse.REJECTED
+    return group.has_snapshot(pod) and observed.job.status.snapshot_use is not SnapshotUse.REJECTED
 
 
 def _build_transfer(status: Status, old: Pod, action: TransferAction) -> SnapshotTransfer:
@@ -177,7 +177,7 @@ def _have_buddies(observed: ObservedJob, lost: Collection[str]) -> bool:
     if lost and any(versions.get_build(pod) not in builds for pod in group.ready_standbys(observed)):
         return False  # A new pod would have another version, so `upgrade` would replace the buddies too.
     size = len(member_indices(observed.job))
-    holders = {rank for rank, pod in members.items() if memory.has_snapshot(pod) and pod.uid not in lost}
+    holders = {rank for rank, pod in members.items() if group.has_snapshot(pod) and pod.uid not in lost}
     # The next pod holds the copy of a pod's own parts, and the previous pod may depend on this one.
     return all({(rank + 1) % size, (rank - 1) % size} <= holders for rank, pod in members.items() if pod.uid in lost)
 
@@ -290,7 +290,7 @@ class _Round:
         # A standby on the node would bring the job back to it.
         standbys = [pod for pod in group.standby_pods(observed) if pod.node in request.excluded_nodes]
         holders = (pod for pod in group.member_pods(observed).values() if pod.uid not in uncopied)
-        keeps_use = status.snapshot_use is SnapshotUse.REJECTED or any(map(memory.has_snapshot, holders))
+        keeps_use = status.snapshot_use is SnapshotUse.REJECTED or any(map(group.has_snapshot, holders))
         status = replace(
             status,
             members=tuple(indices.get(index, index) for index in member_indices(observed.job)),

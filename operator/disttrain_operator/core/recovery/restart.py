@@ -6,7 +6,7 @@ and agents are reassigned by the following reconcile.
 
 from __future__ import annotations
 
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from datetime import datetime, timedelta
 
 from disttrain_contract.exits import ExitCode
@@ -17,18 +17,18 @@ from disttrain_operator.core import timing
 from disttrain_operator.core.actions import Event, Plan
 from disttrain_operator.core.conditions import ConditionType, WarningType
 from disttrain_operator.core.diagnosis import (
+    attempt,
     escalation,
     failure,
-    fallback,
     faults,
     findings,
-    torchrun_fallback,
+    source,
     uneven_steps,
     volume_hang,
 )
 from disttrain_operator.core.diagnosis.escalation import LINK_CLASSES, Conclusion, Experiment
 from disttrain_operator.core.diagnosis.failure import MemberFailure
-from disttrain_operator.core.diagnosis.source import Source, SourceFault, SourceHistory, choose_source, record_source
+from disttrain_operator.core.diagnosis.source import SourceChoice, SourceFault
 from disttrain_operator.core.lifecycle import finish, startup
 from disttrain_operator.core.model import (
     MAX_CAUSE_LENGTH,
@@ -40,6 +40,7 @@ from disttrain_operator.core.model import (
     PreflightState,
     Recovery,
     RuleAction,
+    Source,
     Spec,
     Status,
     Symptom,
@@ -49,7 +50,7 @@ from disttrain_operator.core.reporting.status import set_job_condition
 from disttrain_operator.core.reporting.tracebacks import shorten_traceback
 from disttrain_operator.core.warnings import clear_warnings, find_warning
 from disttrain_operator.core.wording import format_count, keep_last_lines
-from disttrain_operator.core.workers import budget, graceful_stop, group, memory, progress, relocation, step_times
+from disttrain_operator.core.workers import budget, graceful_stop, group, progress, relocation, step_times
 from disttrain_operator.core.workers.members import list_current_reports
 
 MAX_TRACEBACK_LENGTH = 4000
@@ -63,10 +64,80 @@ MAX_FAILURE_AGE = timedelta(seconds=60)
 """The limit on a reported failure's age, unless the current goodput bucket has been open for longer."""
 
 
+@dataclass(frozen=True, slots=True)
+class _Explanation:
+    """What is known about a failure before anything is decided.
+
+    Attributes:
+        cause: The root cause, with all that the other pods reveal about it.
+        fault: What it says about the source of the state.
+        method: The method of recovery that may have caused it.
+        is_from_update: Whether it may be the fault of updated code that has made no step yet.
+    """
+
+    cause: MemberFailure
+    fault: SourceFault = SourceFault.NONE
+    method: RecoveryMode | None = None
+    is_from_update: bool = False
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class _Place:
+    """Where the next attempt runs.
+
+    Attributes:
+        status: The status without the faults that have ended before this one.
+        action: The action of the job's rule for the failure, or the default of its class.
+        occurrence: The failure as the escalation sees it.
+        response: The answer of the escalation, or None if no fault has to be located.
+        has_progressed: Whether the job has made progress since its previous failure.
+    """
+
+    status: Status
+    action: RuleAction
+    occurrence: Occurrence
+    response: Experiment | Conclusion | None
+    has_progressed: bool
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class _Charge:
+    """What a failure costs.
+
+    Attributes:
+        is_charged: Whether it counts against the budget.
+        is_free_experiment: Whether it does not count because the escalation limits such restarts by itself.
+        outage_retries: How often an outage has been retried, if that is why it does not count.
+    """
+
+    is_charged: bool
+    is_free_experiment: bool
+    outage_retries: int | None
+
+
+@dataclass(frozen=True, slots=True)
+class _Outcome:
+    """The decision about a failure, from which the plan is built.
+
+    Attributes:
+        status: The status of the failed incarnation, with the record of the failure.
+        reason: The reason of the event, or of the condition with which the job fails.
+        message: Its message.
+        choice: The source of the next incarnation, or None if the job fails.
+        delay: The time until that incarnation may start.
+    """
+
+    status: Status
+    reason: str
+    message: str
+    choice: SourceChoice | None = None
+    delay: timedelta = timedelta(0)
+
+
 def restart_or_fail(
     observed: ObservedJob, cause: MemberFailure, pods_to_replace: tuple[str, ...], now: datetime
 ) -> Plan:
-    """Record a failure and decide whether the job continues.
+    """Explain a failure, choose the source and the place of the next attempt, charge the budget and build the plan.
 
     Args:
         observed: The observed state.
@@ -74,50 +145,59 @@ def restart_or_fail(
         pods_to_replace: The UIDs of the members that cannot be reused.
         now: The current time.
     """
-    cause = _add_unobserved_time(observed, _explain_move(observed, cause), now)
     status = progress.apply_reports(observed, now)
-    if explained := uneven_steps.explain(observed, _explain_early_exit(observed, status, cause)):
-        return _decide(observed, explained, Source.MEMORY, (), now)
-    if update.is_pending(observed, status, now):
-        return _restart_or_fail_update(observed, status, cause, pods_to_replace, now)
+    explanation = _explain(observed, status, cause, now)
+    cause = explanation.cause
+
+    # The source comes before the place, because a fault that lies in the source says nothing about a pod or a node.
+    choice = source.choose_after_failure(observed, status, cause, explanation.method, explanation.fault)
+    if choice.source is Source.STOP:
+        cause = replace(cause, failure_class=FailureClass.INEXACT, message=f"{cause.message}. {choice.why}")
+
+    if choice.failed_method is not None:
+        outcome = _give_up_attempt(source.record_findings(observed, status, cause, choice.source), choice, now)
+    else:
+        place = _choose_place(observed, status, cause, now)
+        if place.response is Conclusion.TOLERATE:
+            return findings.tolerate(place.status, cause, now)
+        charged, charge = _charge_budget(observed, place, cause, now)
+        ending = _find_ending(observed, charged, cause, place, charge)
+        outcome = ending or _prepare_restart(observed, charged, cause, place, charge, choice, now)
+
+    # Neither a rule nor the budget may end an updated job without its hold.
+    if explanation.is_from_update and (outcome.choice is None or not update.deserves_retry(status, cause)):
+        status = _record_failure(observed.job.spec, status, cause, charged=False, progressed=False, now=now)
+        outcome = _Outcome(status, update.FAILED, update.describe_failure(cause.describe()))
+    return _build_plan(observed, outcome, pods_to_replace, now)
+
+
+def fall_back(
+    observed: ObservedJob, method: RecoveryMode, why: str, pods_to_replace: tuple[str, ...], now: datetime
+) -> Plan:
+    """Restart all ranks, because `method` will not lead to a step although none of them has failed."""
+    status = progress.apply_reports(observed, now)
+    outcome = _give_up_attempt(status, source.choose_after_stall(status, method, why), now)
+    return _build_plan(observed, outcome, pods_to_replace, now)
+
+
+# Explain the failure
+
+
+def _explain(observed: ObservedJob, status: Status, cause: MemberFailure, now: datetime) -> _Explanation:
+    cause = _add_unobserved_time(observed, _explain_move(observed, cause), now)
+    in_program = _explain_early_exit(observed, status, cause)
+    if uneven := uneven_steps.explain(observed, in_program):
+        return _Explanation(uneven)
+    if update.is_pending(observed, status, now):  # The state was good, so none of it is given up.
+        is_from_update = update.may_have_caused(observed, cause)
+        return _Explanation(in_program if is_from_update else cause, is_from_update=is_from_update)
     method = None
     if not volume_hang.may_have_caused(observed, cause):
-        method = fallback.find_failed_method(observed, status, cause)
+        method = attempt.find_failed_method(observed, status, cause)
     if method is None:
-        cause = _explain_early_exit(observed, status, cause)
-
+        cause = in_program
     has_returned = method is not None and _has_returned(observed, status, cause, now)
-    fault = fallback.classify_fault(status, cause, method, has_returned=has_returned)
-    source = choose_source(fallback.describe_history(observed, status, cause, method), fault)
-    if source is Source.STOP:
-        message = f"{cause.message}. {fallback.describe_stop(observed)}"
-        cause = replace(cause, failure_class=FailureClass.INEXACT, message=message)
-    if source is Source.STOP or fault in (SourceFault.NONE, SourceFault.POSSIBLE):
-        return _decide(observed, cause, source, pods_to_replace, now)
-    if source is Source.INCOMPLETE and not fallback.has_open_method(observed, status):
-        # Only a recorded failure can hold that source, and a resumed job has none.
-        return _decide(observed, cause, source, pods_to_replace, now)
-
-    # The fault lies in the source, so the failure that has started the recovery remains the only one that counts.
-    method = method or fallback.find_restored_method(observed)
-    why = fallback.describe_change(cause, _describe_failure(cause), fault, source)
-    status = fallback.record_findings(observed, status, cause, source)
-    return _change_source(observed, status, method, source, why, pods_to_replace, now)
-
-
-def _restart_or_fail_update(
-    observed: ObservedJob, status: Status, cause: MemberFailure, pods_to_replace: tuple[str, ...], now: datetime
-) -> Plan:
-    """Respond to a failure before the first step of an update. The state was good, so none of it is given up."""
-    if not update.may_have_caused(observed, cause):
-        return _decide(observed, cause, Source.MEMORY, pods_to_replace, now)
-    cause = _explain_early_exit(observed, status, cause)
-    if update.deserves_retry(status, cause):
-        retry = _decide(observed, cause, Source.MEMORY, pods_to_replace, now)
-        if not finish.is_finished(retry.status):  # A rule or the budget must not end the job without its hold.
-            return retry
-    status = _record_failure(observed.job.spec, status, cause, charged=False, progressed=False, now=now)
-    return finish.fail(observed, status, now, update.FAILED, update.describe_failure(_describe_failure(cause)))
+    return _Explanation(cause, source.classify_fault(status, cause, method, has_returned=has_returned), method)
 
 
 def _add_unobserved_time(observed: ObservedJob, cause: MemberFailure, now: datetime) -> MemberFailure:
@@ -174,153 +254,180 @@ def _has_returned(observed: ObservedJob, status: Status, cause: MemberFailure, n
     return is_known and not cause.is_secondary
 
 
-def fall_back(
-    observed: ObservedJob, method: RecoveryMode, why: str, pods_to_replace: tuple[str, ...], now: datetime
-) -> Plan:
-    """Restart all ranks, because `method` will not lead to a step although none of them has failed."""
-    status = progress.apply_reports(observed, now)
-    history = SourceHistory(is_first_snapshot_attempt=fallback.is_first_snapshot_attempt(status, method))
-    source = choose_source(history, SourceFault.NO_STEP)
-    return _change_source(observed, status, method, source, why, pods_to_replace, now)
+# Decide
 
 
-def _change_source(
-    observed: ObservedJob,
-    status: Status,
-    method: RecoveryMode,
-    source: Source,
-    why: str,
-    pods_to_replace: tuple[str, ...],
-    now: datetime,
-) -> Plan:
-    """Give up the attempt with `method` and restart all ranks, without recording or charging a failure."""
-    why = why[:MAX_CAUSE_LENGTH]
+def _give_up_attempt(status: Status, choice: SourceChoice, now: datetime) -> _Outcome:
+    """Restart from another source. The failure that has started the recovery remains the only one that counts."""
+    method, why = choice.failed_method, choice.why[:MAX_CAUSE_LENGTH]
+    assert method is not None
     if (last := status.last_recovery) is not None and last.recover_seconds is None:
-        next_method = None
-        if source is Source.CHECKPOINT or (source is Source.INCOMPLETE and method is RecoveryMode.CHECKPOINT):
-            next_method = RecoveryMode.CHECKPOINT.value
+        next_method = RecoveryMode.CHECKPOINT.value if source.leaves_snapshot(choice.source, method) else None
         last = replace(last, method=next_method, restored_step=None, source=None, lost_steps=None)
         status = replace(status, last_recovery=last.add_fallback(method, why))
     message = f"recovery with the method {method} did not complete: {why}"
-    delay = timing.count_remaining_backoff(status, now)
-    return _start_next_incarnation(
-        observed, status, FailureClass.RECOVERY, message, source, pods_to_replace, delay, now, failed_method=method
-    )
+    return _Outcome(status, FailureClass.RECOVERY, message, choice, timing.count_remaining_backoff(status, now))
 
 
-def _describe_origin(cause: MemberFailure) -> str:
-    return f"rank {cause.rank} on {cause.pod}" if cause.rank is not None else cause.pod
-
-
-def _describe_failure(cause: MemberFailure) -> str:
-    """Return the failure's message with its origin, which is named only once."""
-    names_origin = cause.rank is None and f"pod {cause.pod}" in cause.message
-    is_complete = names_origin or not cause.pod or cause.failure_class is FailureClass.STRAGGLER
-    return cause.message if is_complete else f"{_describe_origin(cause)}: {cause.message}"
-
-
-def _decide(
-    observed: ObservedJob, cause: MemberFailure, source: Source, pods_to_replace: tuple[str, ...], now: datetime
-) -> Plan:
-    """Choose the place of the next attempt, charge the budget, and restart from `source` or fail the job."""
-    spec = observed.job.spec
-    status = faults.close_ended_faults(observed, progress.apply_reports(observed, now), now, cause.step)
+def _choose_place(observed: ObservedJob, status: Status, cause: MemberFailure, now: datetime) -> _Place:
+    status = faults.close_ended_faults(observed, status, now, cause.step)
     action = failure.select_action(observed.job, cause)
     if action is RuleAction.RESTART_GROUP and volume_hang.may_have_caused(observed, cause):
         action = RuleAction.IGNORE
-    progressed = faults.has_progressed(observed, status, cause, now)
-    choice: Experiment | Conclusion | None
-    current, choice = faults.choose_response(observed, status, cause, now)
-    status = faults.record_failed_move(status, current)
-    is_hardware = current.symptom is Symptom.HARDWARE
-    if (action is not RuleAction.RESTART_GROUP and not is_hardware) or cause.failure_class in NEVER_CHARGED:
-        choice = None
-    if choice is Conclusion.TOLERATE:
-        return findings.tolerate(status, cause, now)
-    # The escalation limits these restarts by itself, and a finding alone must not fail a job.
-    is_finding = cause.symptom not in (None, Symptom.MISMATCH)
-    has_rule = spec.has_rule_for(cause.failure_class)
-    is_free = isinstance(choice, Experiment) and (is_hardware or is_finding) and not has_rule
-    retries = None if has_rule or choice is None else faults.count_outage_retries(status, current, now)
-    charged = action is RuleAction.RESTART_GROUP and not is_free and retries is None
-    status = _record_node_failure(observed, status, cause, now)
-    status = _record_failure(spec, status, cause, charged=charged, progressed=progressed, now=now)
-    message = cause.message if cause.failure_class is FailureClass.RUN_CHANGED else _describe_failure(cause)
-    if action is RuleAction.FAIL:
-        return finish.fail(observed, status, now, cause.failure_class, message)
-    if charged and (limit := _find_exceeded_limit(spec, status, cause, message)) is not None:
-        return _fail_or_skip_restore(observed, status, cause, *limit, pods_to_replace, now)
-    if choice is Conclusion.FAIL:
-        message = f"{_describe_repetition(status, cause)}; last: {message}"
-        status = faults.blame_program(status, cause.failure_class)
-        return _fail_or_skip_restore(observed, status, cause, "ProgramError", message, pods_to_replace, now)
+    occurrence, response = faults.choose_response(observed, status, cause, now)
+    may_escalate = action is RuleAction.RESTART_GROUP or occurrence.symptom is Symptom.HARDWARE
+    return _Place(
+        status=faults.record_failed_move(status, occurrence),
+        action=action,
+        occurrence=occurrence,
+        response=response if may_escalate and cause.failure_class not in NEVER_CHARGED else None,
+        has_progressed=faults.has_progressed(observed, status, cause, now),
+    )
 
-    was_training = progressed or cause.failure_class is FailureClass.STRAGGLER
-    delay = timing.restart_delay(status.without_progress, charged=charged, progressed=was_training)
-    if choice is not None:
-        experiment = choice if isinstance(choice, Experiment) else escalation.RESTART
-        status, action_text = _start_experiment(observed, status, cause, current, experiment, now)
-        message += action_text
-        if is_free or (current.symptom in escalation.PROGRAM_SYMPTOMS and experiment != escalation.RESTART):
+
+def _charge_budget(observed: ObservedJob, place: _Place, cause: MemberFailure, now: datetime) -> tuple[Status, _Charge]:
+    """Return the status with the record of the failure, and what it has cost."""
+    spec = observed.job.spec
+    is_free, retries = False, None
+    if place.response is not None and not spec.has_rule_for(cause.failure_class):
+        # The escalation limits these restarts by itself, and a finding alone must not fail a job.
+        is_finding = cause.symptom not in (None, Symptom.MISMATCH) or place.occurrence.symptom is Symptom.HARDWARE
+        is_free = is_finding and isinstance(place.response, Experiment)
+        retries = faults.count_outage_retries(place.status, place.occurrence, now)
+    is_charged = place.action is RuleAction.RESTART_GROUP and not is_free and retries is None
+    status = _record_node_failure(observed, place.status, cause, now)
+    status = _record_failure(spec, status, cause, charged=is_charged, progressed=place.has_progressed, now=now)
+    return status, _Charge(is_charged=is_charged, is_free_experiment=is_free, outage_retries=retries)
+
+
+def _find_ending(
+    observed: ObservedJob, status: Status, cause: MemberFailure, place: _Place, charge: _Charge
+) -> _Outcome | None:
+    """Return the outcome if a rule, the budget or the escalation allows no further restart with a restore."""
+    message = _describe_failure(cause)
+    if place.action is RuleAction.FAIL:
+        return _Outcome(status, cause.failure_class, message)
+    ending = _find_exceeded_limit(observed.job.spec, status, cause, message) if charge.is_charged else None
+    if ending is None and place.response is Conclusion.FAIL:
+        ending = "ProgramError", f"{_describe_repetition(status, cause)}; last: {message}"
+        status = faults.blame_program(status, cause.failure_class)
+    return ending and _try_without_restore(observed, _Outcome(status, *ending), cause)
+
+
+def _try_without_restore(observed: ObservedJob, ending: _Outcome, cause: MemberFailure) -> _Outcome:
+    """Return the ending, unless the job's script first gets a start as under torchrun."""
+    status = ending.status
+    # Whoever has updated a job has asked it to continue, and may correct it again.
+    if update.has_been_updated(status) or not source.may_need_unprotected_start(observed, status, cause):
+        return ending
+    if source.choose_after_last_failure(observed, status) is Source.STOP:
+        return replace(ending, message=f"{ending.message}. {source.describe_refused_start(observed)}")
+    status = source.begin_unprotected_start(status, cause, cause.describe())
+    status = replace(status, recoveries=status.recoveries + 1)
+    message = f"{cause.describe()}; {source.UNPROTECTED_MESSAGE}"
+    return _Outcome(status, cause.failure_class, message, SourceChoice(Source.UNPROTECTED))
+
+
+def _find_exceeded_limit(spec: Spec, status: Status, cause: MemberFailure, message: str) -> tuple[str, str] | None:
+    """Return the reason and the message with which the job fails because it has failed too often, or None."""
+    if (outcome := source.describe_failed_start(status, cause)) is not None:
+        return "ProgramError", outcome
+    if len(status.charges) > spec.max_failures:
+        failures = format_count(len(status.charges), "failure")
+        limit = f"{failures}, but spec.recovery.budget.failures is {spec.max_failures}"
+        return "BudgetExhausted", f"{limit}; last: {message}"
+    has_never_started = cause.is_before_trainer and not progress.has_run(status)
+    if has_never_started and status.attempts >= startup.MAX_ATTEMPTS and not spec.has_rule_for(cause.failure_class):
+        return startup.START_FAILED, f"the job has not started in {status.attempts} attempts; last: {cause.message}"
+    return None
+
+
+def _describe_repetition(status: Status, cause: MemberFailure) -> str:
+    if status.finished and status.without_progress < 2:
+        return "the error is the program's and other workers have finished, so the job is not restarted"
+    step = f" at step {cause.step}" if cause.step is not None else ""
+    error = "for lack of memory" if cause.failure_class is FailureClass.OOM else f"with the same error{step}"
+    obstacle = faults.find_obstacle(status, cause.failure_class)
+    count = f"{status.without_progress} failures in a row without progress, the last two"
+    if status.without_progress <= 2:
+        count = "2 failures in a row"
+    note = f" (no other node could be tried: {obstacle})" if obstacle else ""
+    return f"{count} {error}, so the job is not restarted{note}"
+
+
+def _describe_failure(cause: MemberFailure) -> str:
+    return cause.message if cause.failure_class is FailureClass.RUN_CHANGED else cause.describe()
+
+
+def _prepare_restart(
+    observed: ObservedJob,
+    status: Status,
+    cause: MemberFailure,
+    place: _Place,
+    charge: _Charge,
+    choice: SourceChoice,
+    now: datetime,
+) -> _Outcome:
+    """Count the restart, start the experiment of the escalation, and choose the delay."""
+    message = _describe_failure(cause)
+    was_training = place.has_progressed or cause.failure_class is FailureClass.STRAGGLER
+    delay = timing.restart_delay(status.without_progress, charged=charge.is_charged, progressed=was_training)
+    if place.response is not None:
+        experiment = place.response if isinstance(place.response, Experiment) else escalation.RESTART
+        message += faults.describe_experiment(observed, experiment)
+        if faults.needs_preflight(status, cause):
+            status = replace(status, preflight=PreflightState.REQUESTED)
+            message += "; no rank stands out, so all pods get the preflight check"
+        status = faults.start_experiment(observed, status, cause, place.occurrence, experiment, now)
+        tests_program = place.occurrence.symptom in escalation.PROGRAM_SYMPTOMS and experiment != escalation.RESTART
+        if charge.is_free_experiment or tests_program:
             delay = timedelta(0)  # Waiting helps only with an error that may pass.
-        elif retries is not None:
+        elif (retries := charge.outage_retries) is not None:
             delay = timing.outage_delay(retries)
             message += "; an outage counts against spec.recovery.budget only after an hour" if retries else ""
-    status = _record_response(status, cause.failure_class)
+    status = replace(_record_response(status, cause.failure_class), recoveries=status.recoveries + 1)
+    if choice.source is Source.INCOMPLETE and (last := status.last_recovery) is not None:
+        method = attempt.find_restored_method(observed)
+        status = replace(status, last_recovery=last.add_fallback(method, choice.why[:MAX_CAUSE_LENGTH]))
     delay = max(delay, timing.count_remaining_backoff(status, now))  # Losing a pod must not shorten a back-off.
-    status = replace(status, recoveries=status.recoveries + 1)
-    status = _record_lost_position(observed, status, cause, source)
-    return _start_next_incarnation(observed, status, cause.failure_class, message, source, pods_to_replace, delay, now)
+    return _Outcome(status, cause.failure_class, message, choice, delay)
 
 
-def _record_lost_position(observed: ObservedJob, status: Status, cause: MemberFailure, source: Source) -> Status:
-    if source is not Source.INCOMPLETE or status.last_recovery is None:
-        return status
-    why = fallback.describe_change(cause, _describe_failure(cause), SourceFault.LOST_POSITION, source)
-    last = status.last_recovery.add_fallback(fallback.find_restored_method(observed), why[:MAX_CAUSE_LENGTH])
-    return replace(status, last_recovery=last)
+# Build the plan
 
 
-def _start_experiment(
-    observed: ObservedJob,
-    status: Status,
-    cause: MemberFailure,
-    current: Occurrence,
-    experiment: Experiment,
-    now: datetime,
-) -> tuple[Status, str]:
-    """Return the status with the experiment, and clauses that describe it and each begin with "; "."""
-    text = faults.describe_experiment(observed, experiment)
-    if faults.needs_preflight(status, cause):
-        status = replace(status, preflight=PreflightState.REQUESTED)
-        text += "; no rank stands out, so all pods get the preflight check"
-    return faults.start_experiment(observed, status, cause, current, experiment, now), text
-
-
-def _fail_or_skip_restore(
-    observed: ObservedJob,
-    status: Status,
-    cause: MemberFailure,
-    reason: str,
-    message: str,
-    pods_to_replace: tuple[str, ...],
-    now: datetime,
-) -> Plan:
-    """Fail the job with this reason and message, unless its script first gets a start as under torchrun."""
-    # Whoever has updated a job has asked it to continue, and may correct it again.
-    if update.has_been_updated(status) or not torchrun_fallback.may_help(observed, status, cause):
-        return finish.fail(observed, status, now, reason, message)
-    history = SourceHistory(
-        requires_exact=observed.job.run.require_exact, repeats_little=torchrun_fallback.repeats_little(observed, status)
+def _build_plan(observed: ObservedJob, outcome: _Outcome, pods_to_replace: tuple[str, ...], now: datetime) -> Plan:
+    """Fail the job, or record its next incarnation."""
+    status, message, choice, delay = outcome.status, outcome.message, outcome.choice, outcome.delay
+    if choice is None:
+        return finish.fail(observed, status, now, outcome.reason, message)
+    incarnation = status.incarnation + 1
+    members = membership.choose_members(observed, pods_to_replace)
+    when = f" in {int(delay.total_seconds())} s" if delay else ""
+    message += membership.describe_change(observed, members)
+    # Only restarts after a failure have a number, which is the job's count of recoveries.
+    is_counted = status.recoveries > observed.job.status.recoveries
+    message += f"; restart {status.recoveries} begins{when}" if is_counted else f"; all ranks start again{when}"
+    use = source.choose_snapshot_use(observed, status, members, pods_to_replace)
+    status = source.record_source(status, choice.source, use, choice.failed_method)
+    if outcome.reason == FailureClass.HARDWARE:
+        status = replace(status, preflight=None)
+    reason = "GracefulRestart" if graceful_stop.is_restart_graceful(observed) else "Restarting"
+    status = set_job_condition(observed, status, ConditionType.RUNNING, False, reason, message, now)
+    status = clear_warnings(replace(status, restore_reason=None, restore_message=None), WarningType.RESTART)
+    if (request := status.replacement) is not None and set(request.pods) <= set(pods_to_replace):
+        status = replace(status, replacement=None)
+    status = replace(
+        status,
+        incarnation=incarnation,
+        members=members,
+        replacing=membership.extend_replacing(observed, members, pods_to_replace),
+        restart_after=now + delay if delay else None,
     )
-    source = choose_source(history, SourceFault.KEEPS_FAILING)
-    if source is Source.STOP:
-        return finish.fail(observed, status, now, reason, f"{message}. {torchrun_fallback.describe_refusal(observed)}")
-    message = _describe_failure(cause)
-    status = replace(torchrun_fallback.begin(status, cause, message), recoveries=status.recoveries + 1)
-    message = f"{message}; {torchrun_fallback.DESCRIPTION}"
-    delay = timedelta(0)
-    return _start_next_incarnation(observed, status, cause.failure_class, message, source, pods_to_replace, delay, now)
+    return Plan(status=status, events=(Event(outcome.reason, message, warning=True),), requeue_at=now, reason=message)
+
+
+# Record the failure
 
 
 def _record_failure(
@@ -352,71 +459,6 @@ def _record_response(status: Status, failure_class: FailureClass) -> Status:
     if history[-1].incarnation != status.incarnation and failure_class is not FailureClass.STRAGGLER:
         return status
     return replace(status, last_recovery=replace(status.last_recovery, response=history[-1].response))
-
-
-def _find_exceeded_limit(spec: Spec, status: Status, cause: MemberFailure, message: str) -> tuple[str, str] | None:
-    """Return the reason and the message with which the job fails because it has failed too often, or None."""
-    if (outcome := torchrun_fallback.describe_failure(status, cause)) is not None:
-        return "ProgramError", outcome
-    if len(status.charges) > spec.max_failures:
-        failures = format_count(len(status.charges), "failure")
-        limit = f"{failures}, but spec.recovery.budget.failures is {spec.max_failures}"
-        return "BudgetExhausted", f"{limit}; last: {message}"
-    has_never_started = cause.is_before_trainer and not progress.has_run(status)
-    if has_never_started and status.attempts >= startup.MAX_ATTEMPTS and not spec.has_rule_for(cause.failure_class):
-        return startup.START_FAILED, f"the job has not started in {status.attempts} attempts; last: {cause.message}"
-    return None
-
-
-def _describe_repetition(status: Status, cause: MemberFailure) -> str:
-    if status.finished and status.without_progress < 2:
-        return "the error is the program's and other workers have finished, so the job is not restarted"
-    step = f" at step {cause.step}" if cause.step is not None else ""
-    error = "for lack of memory" if cause.failure_class is FailureClass.OOM else f"with the same error{step}"
-    obstacle = faults.find_obstacle(status, cause.failure_class)
-    count = f"{status.without_progress} failures in a row without progress, the last two"
-    if status.without_progress <= 2:
-        count = "2 failures in a row"
-    note = f" (no other node could be tried: {obstacle})" if obstacle else ""
-    return f"{count} {error}, so the job is not restarted{note}"
-
-
-def _start_next_incarnation(
-    observed: ObservedJob,
-    status: Status,
-    failure_class: FailureClass,
-    message: str,
-    source: Source,
-    pods_to_replace: tuple[str, ...],
-    delay: timedelta,
-    now: datetime,
-    *,
-    failed_method: RecoveryMode | None = None,
-) -> Plan:
-    incarnation = status.incarnation + 1
-    members = membership.choose_members(observed, pods_to_replace)
-    when = f" in {int(delay.total_seconds())} s" if delay else ""
-    message += membership.describe_change(observed, members)
-    # Only restarts after a failure have a number, which is the job's count of recoveries.
-    is_counted = status.recoveries > observed.job.status.recoveries
-    message += f"; restart {status.recoveries} begins{when}" if is_counted else f"; all ranks start again{when}"
-    use = memory.choose_snapshot_use(observed, status, members, pods_to_replace)
-    status = record_source(status, source, use, failed_method)
-    if failure_class is FailureClass.HARDWARE:
-        status = replace(status, preflight=None)
-    reason = "GracefulRestart" if graceful_stop.is_restart_graceful(observed) else "Restarting"
-    status = set_job_condition(observed, status, ConditionType.RUNNING, False, reason, message, now)
-    status = clear_warnings(replace(status, restore_reason=None, restore_message=None), WarningType.RESTART)
-    if (request := status.replacement) is not None and set(request.pods) <= set(pods_to_replace):
-        status = replace(status, replacement=None)
-    status = replace(
-        status,
-        incarnation=incarnation,
-        members=members,
-        replacing=membership.extend_replacing(observed, members, pods_to_replace),
-        restart_after=now + delay if delay else None,
-    )
-    return Plan(status=status, events=(Event(failure_class, message, warning=True),), requeue_at=now, reason=message)
 
 
 def _build_recovery(status: Status, cause: MemberFailure, now: datetime) -> Recovery:

@@ -15,13 +15,13 @@ from datetime import datetime
 from disttrain_contract.failures import FailureClass
 from disttrain_operator.core.actions import Event, Plan, RefreshMounts
 from disttrain_operator.core.conditions import UPDATING, ConditionType, WarningType, is_true, remove_condition
-from disttrain_operator.core.diagnosis import bugs
+from disttrain_operator.core.diagnosis import bugs, source
 from disttrain_operator.core.diagnosis.failure import MemberFailure
 from disttrain_operator.core.model import CodeSpec, ObservedJob, Pod, RevisionState, SnapshotUse, Status, Symptom
 from disttrain_operator.core.reporting.status import set_job_condition
 from disttrain_operator.core.warnings import clear_warnings, set_warning
 from disttrain_operator.core.wording import format_count
-from disttrain_operator.core.workers import budget, graceful_stop, group, memory, program, progress
+from disttrain_operator.core.workers import budget, graceful_stop, group, program, progress
 from disttrain_operator.core.workers.members import member_indices
 
 FAILED = "UpdateFailed"
@@ -53,7 +53,7 @@ def begin(observed: ObservedJob, now: datetime) -> Plan | None:
         return None
     status = progress.apply_reports(observed, now)
     revision = _build_next_revision(observed, old, job.code)
-    use = memory.choose_snapshot_use(observed, status, member_indices(job))
+    use = source.choose_snapshot_use(observed, status, member_indices(job))
     if is_true(status.conditions, ConditionType.RUNNING) and status.progress is not None:
         status = replace(status, resized_at_step=status.progress.step, lost_steps=None)
     message = f"revision {revision.number} begins: the ranks start again with the updated code"

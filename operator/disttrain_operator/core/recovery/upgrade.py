@@ -11,9 +11,10 @@ from datetime import datetime
 
 from disttrain_operator.core.actions import Event, Plan
 from disttrain_operator.core.conditions import ConditionType, find, remove_condition
+from disttrain_operator.core.diagnosis import source
 from disttrain_operator.core.model import ObservedJob, Pod
 from disttrain_operator.core.wording import format_count
-from disttrain_operator.core.workers import graceful_stop, group, memory, progress, versions
+from disttrain_operator.core.workers import graceful_stop, group, progress, versions
 
 
 def replace_older_pods(observed: ObservedJob, now: datetime) -> Plan | None:
@@ -28,7 +29,7 @@ def replace_older_pods(observed: ObservedJob, now: datetime) -> Plan | None:
     status = progress.apply_reports(observed, now)
     # The wait for the workers begins again, or an elastic group would start without the replacements at once.
     conditions = remove_condition(status.conditions, ConditionType.WORKERS_READY)
-    use = status.snapshot_use if memory.is_rejection_pending(observed) else None
+    use = status.snapshot_use if source.is_rejection_pending(observed) else None
     status = replace(status, replacing=(*status.replacing, *older), conditions=conditions, snapshot_use=use)
     message = f"replacing {format_count(len(older), 'pod')} with another version of disttrain than pod {newest.name}"
     return Plan(status=status, events=(Event("VersionChanged", message),), requeue_at=now, reason=message)

@@ -14,7 +14,7 @@ from datetime import datetime
 from disttrain_contract.env import InstrumentationLevel
 from disttrain_contract.messages import Instrumentation, merge_not_recoverable
 from disttrain_operator.core.conditions import ConditionType, find, remove_condition
-from disttrain_operator.core.diagnosis import torchrun_fallback
+from disttrain_operator.core.diagnosis import source
 from disttrain_operator.core.model import ObservedJob, Status
 from disttrain_operator.core.reporting.status import STATE_NOT_CARRIED, set_job_condition
 from disttrain_operator.core.workers import program
@@ -31,7 +31,7 @@ def update_recoverable(observed: ObservedJob, status: Status, now: datetime) -> 
     """Return the status with the condition that follows from the reports of the current incarnation."""
     kind = ConditionType.RECOVERABLE
     if status.torchrun_fallback is not None:
-        return set_job_condition(observed, status, kind, False, NOT_PROTECTED, torchrun_fallback.DESCRIPTION, now)
+        return set_job_condition(observed, status, kind, False, NOT_PROTECTED, source.UNPROTECTED_MESSAGE, now)
     reported = [report.instrumentation for report in list_current_reports(observed) if report.instrumentation]
     losses = merge_not_recoverable(reported)
     if not losses and (message := _describe_missing_protection(observed, status, reported)):

@@ -12,7 +12,7 @@ from disttrain_contract.agent_protocol import AgentState, Assignment
 from disttrain_operator.core.actions import Assign
 from disttrain_operator.core.conditions import ConditionType, find
 from disttrain_operator.core.model import ObservedJob, Pod, Status
-from disttrain_operator.core.workers import group, memory
+from disttrain_operator.core.workers import group
 from disttrain_operator.core.workers.members import member_indices
 
 _MAY_HAVE_RANKS = (AgentState.RUNNING, AgentState.FAILED)
@@ -52,7 +52,7 @@ def is_restart_graceful(observed: ObservedJob) -> bool:
     """
     if find_terminating_members(observed) or find_saving_pods(observed):
         return True
-    if any(map(memory.has_snapshot, group.member_pods(observed).values())):
+    if any(map(group.has_snapshot, group.member_pods(observed).values())):
         return False  # Without the missing member, the ranks can take no newer one.
     expected = set(member_indices(observed.job)) - set(observed.job.status.finished)
     return bool(expected & observed.never_seen)

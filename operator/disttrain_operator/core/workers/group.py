@@ -201,6 +201,21 @@ def is_finished(pod: Pod, incarnation: int) -> bool:
     return has_state(pod, incarnation, AgentState.FINISHED)
 
 
+def has_snapshot(pod: Pod) -> bool:
+    """Return whether a pod holds a part of a snapshot, and will still exist for the next group."""
+    return is_staying(pod) and pod.report is not None and pod.report.has_snapshot
+
+
+def takes_snapshots(pod: Pod) -> bool:
+    """Return whether the pod's ranks are in a training call that takes a snapshot before it stops."""
+    return pod.report is not None and program.takes_snapshots(pod.report.instrumentation)
+
+
+def is_staying(pod: Pod) -> bool:
+    """Return whether the pod has neither ended nor been lost or deleted."""
+    return pod.exit is None and pod.lost is None and not pod.deleting
+
+
 def is_outdated(pod: Pod, job: Job) -> bool:
     """Return whether the pod ended in an earlier incarnation and only needs to be deleted to free its name.
 

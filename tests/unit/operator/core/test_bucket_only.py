@@ -8,7 +8,7 @@ import pytest
 
 from disttrain_contract.messages import FileWarning, RemoteCopy
 from disttrain_operator.core.conditions import ConditionType, WarningType
-from disttrain_operator.core.diagnosis import failure, fallback
+from disttrain_operator.core.diagnosis import attempt, failure
 from disttrain_operator.core.model import ClaimSpec, ContainerExit, ObservedJob, Pod, SnapshotUse
 from disttrain_operator.core.workers import relocation
 from support.snapshots import (
@@ -87,7 +87,7 @@ def test_recovery_timeout_starts_after_outage() -> None:
     job.plan(2000, *pods)
     job.plan(2001, *pods)
     assert job.status.incarnation == 1
-    obstacle = fallback.describe_obstacle(ObservedJob(job=job.job, pods=pods), job.status, later(3000))
+    obstacle = attempt.describe_obstacle(ObservedJob(job=job.job, pods=pods), job.status, later(3000))
     assert "not restored within" in (obstacle or "")
 
 

@@ -18,11 +18,11 @@ from disttrain_contract.stall import (
 )
 from disttrain_operator.core.conditions import ConditionType, JobWarning, WarningType
 from disttrain_operator.core.diagnosis import (
-    fallback,
+    attempt,
     first_step,
     restart_safety,
     rollback,
-    torchrun_fallback,
+    source,
 )
 from disttrain_operator.core.diagnosis.source import Source, SourceFault
 from disttrain_operator.core.model import (
@@ -80,7 +80,7 @@ def first(**values):
 )
 def test_pending_method(changes, expected):
     job = recovering(**changes)
-    assert (fallback.find_pending_method(*job), fallback.has_open_method(*job)) == expected
+    assert (attempt.find_pending_method(*job), attempt.has_open_method(*job)) == expected
 
 
 @table(
@@ -90,7 +90,7 @@ def test_pending_method(changes, expected):
     ({"agent": None}, CHECKPOINT),
 )
 def test_restored_method(changes, expected):
-    assert fallback.find_restored_method(observe(worker(0, **changes))) is expected
+    assert attempt.find_restored_method(observe(worker(0, **changes))) is expected
 
 
 UNREADABLE = cause(FailureClass.RECOVERY)
@@ -116,7 +116,7 @@ LENIENT = {"last_recovery": LOADED, "allows_incomplete": True}
 def test_failed_method(changes, expected):
     values = dict(changes)
     error = values.pop("cause", cause())
-    assert fallback.find_failed_method(*recovering(**values), error) is expected
+    assert attempt.find_failed_method(*recovering(**values), error) is expected
 
 
 @table(
@@ -131,7 +131,7 @@ def test_failed_method(changes, expected):
 def test_fault_of_the_source(changes, expected):
     values = dict(changes)
     error, method = values.pop("cause", cause()), values.pop("method", MEMORY)
-    assert fallback.classify_fault(recovering(**values)[1], error, method, has_returned=False) is expected
+    assert source.classify_fault(recovering(**values)[1], error, method, has_returned=False) is expected
 
 
 @table(
@@ -143,7 +143,7 @@ def test_fault_of_the_source(changes, expected):
 )
 def test_differing_steps_reopen_only_their_own_recovery(changes, expected):
     job = recovering(worker(0, **changes), last_recovery=replace(ENDED, source="memory", restored_step=10))
-    status = fallback.record_findings(*job, cause(repetition=REPETITION), Source.MEMORY)
+    status = source.record_findings(*job, cause(repetition=REPETITION), Source.MEMORY)
     assert (status.repetition, status.last_recovery.recover_seconds) == (REPETITION, expected)
 
 
@@ -152,14 +152,15 @@ def test_differing_steps_reopen_only_their_own_recovery(changes, expected):
     ({"fault": SourceFault.LOST_POSITION, "source": Source.INCOMPLETE}, "the exact position is given up"),
     ({"fault": SourceFault.INCOMPLETE, "source": Source.EARLIER}, "training goes back"),
     ({"fault": SourceFault.STEPS_DIFFER, "source": Source.MEMORY}, "bad"),
-    ({"fault": SourceFault.FAILS_TO_LOAD, "source": Source.CHECKPOINT}, "rank 1: bad"),
+    ({"fault": SourceFault.FAILS_TO_LOAD, "source": Source.CHECKPOINT}, "rank 1 on mnist-1: bad"),
 )
 def test_description_of_a_change(changes, expected):
-    assert fallback.describe_change(cause(), "rank 1: bad", **changes).partition(",")[0] == expected
+    assert source.describe_change(cause(rank=1), **changes).partition(",")[0] == expected
 
 
 def test_stop_names_require_exact():
-    assert "requireExact" in fallback.describe_stop(observe(require_exact=True))
+    choice = source.choose_after_failure(*recovering(require_exact=True), cause(), None, SourceFault.INCOMPLETE)
+    assert choice.source is Source.STOP and "requireExact" in choice.why
 
 
 def restored(**values):
@@ -207,7 +208,7 @@ NO_STEP, NOT_RESTORED = "the ranks made no new step within", "the state was not 
 def test_obstacle_to_a_restore_from_memory(changes, expected):
     values = {"snapshot_use": EXPECTED} | changes
     now = later(values.pop("now", 5000))
-    obstacle = fallback.describe_obstacle(*recovering(**values), now)
+    obstacle = attempt.describe_obstacle(*recovering(**values), now)
     assert obstacle is None if expected is None else obstacle.startswith(expected)
 
 
@@ -222,7 +223,7 @@ def test_obstacle_to_a_restore_from_memory(changes, expected):
 )
 def test_second_attempt_waits_for_a_pause(changes, expected):
     job = recovering(*restored(stall=PAUSE), **{"snapshot_use": RETRIED} | changes)
-    assert fallback.is_waiting_for_pause(*job) is expected
+    assert attempt.is_waiting_for_pause(*job) is expected
 
 
 @table(
@@ -230,7 +231,7 @@ def test_second_attempt_waits_for_a_pause(changes, expected):
 )
 def test_next_timeout_check(changes, expected):
     job = recovering(snapshot_use=changes.get("use", EXPECTED))
-    assert fallback.next_timeout_check(*job, later(changes["now"])) == expected
+    assert attempt.next_timeout_check(*job, later(changes["now"])) == expected
 
 
 @table(
@@ -290,7 +291,7 @@ def test_rollback_forgets_a_difference_unless_it_is_noise(changes, expected):
 def test_start_without_a_restore_may_help(changes, expected):
     values = {"without_progress": 2} | changes
     error = values.pop("cause", cause())
-    assert torchrun_fallback.may_help(*recovering(*restored(), **values), error) is expected
+    assert source.may_need_unprotected_start(*recovering(*restored(), **values), error) is expected
 
 
 LONG = Progress(step=1000, steps_per_second=1.0)
@@ -307,7 +308,7 @@ LONG = Progress(step=1000, steps_per_second=1.0)
     ({"progress": LONG, "pods": first(instrumentation=replace(LOOP, own_resume_step=501))}, True),
 )
 def test_start_without_a_restore_repeats_little(changes, expected):
-    assert torchrun_fallback.repeats_little(*recovering(**changes)) is expected
+    assert source.repeats_little(*recovering(**changes)) is expected
 
 
 @table(
@@ -317,7 +318,7 @@ def test_start_without_a_restore_repeats_little(changes, expected):
 )
 def test_start_without_a_restore_must_pass_the_failures(changes, expected):
     status = running(last_recovery=changes["last"], charges=(NOW, later(1), later(2)))
-    status = torchrun_fallback.begin(status, cause(step=changes["step"]), "")
+    status = source.begin_unprotected_start(status, cause(step=changes["step"]), "")
     assert (status.torchrun_fallback.step, status.torchrun_fallback.incarnation) == (expected, 2)
     assert status.charges == (later(2),)
 
@@ -335,7 +336,7 @@ def test_start_without_a_restore_must_pass_the_failures(changes, expected):
 def test_failure_of_a_start_without_a_restore(changes, expected):
     values = {"incarnation": 2, "torchrun_fallback": GIVEN_UP} | changes
     error = values.pop("cause", cause())
-    message = torchrun_fallback.describe_failure(running(**values), error)
+    message = source.describe_failed_start(running(**values), error)
     assert message is None if expected is None else message.endswith(expected)
 
 

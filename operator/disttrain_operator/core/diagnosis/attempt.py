@@ -1,4 +1,4 @@
-"""Decides what a failure says about the source of the state, which is the input of `source.choose_source`.
+"""Follows an attempt to recover until its first step, and finds out whether it has failed. `source` chooses the next.
 
 A method of recovery is pending until all ranks have completed a step, which may be a repeated one. An error or a stall
 before that is attributed to the method, and the next incarnation starts without charging a failure. An error of the
@@ -8,7 +8,6 @@ to a method. Ranks that find their state incomplete say so themselves, also afte
 
 from __future__ import annotations
 
-from dataclasses import replace
 from datetime import datetime, timedelta
 
 from disttrain_contract.agent_protocol import Report
@@ -16,9 +15,8 @@ from disttrain_contract.failures import FailureClass
 from disttrain_contract.messages import HEARTBEAT_SECONDS, RecoveryMode
 from disttrain_operator.core import timing
 from disttrain_operator.core.conditions import ConditionType, WarningType, find, is_true
-from disttrain_operator.core.diagnosis import hangs, rollback
+from disttrain_operator.core.diagnosis import hangs
 from disttrain_operator.core.diagnosis.failure import MemberFailure
-from disttrain_operator.core.diagnosis.source import Source, SourceFault, SourceHistory
 from disttrain_operator.core.model import ObservedJob, SnapshotUse, Status, Symptom
 from disttrain_operator.core.warnings import find_warning
 from disttrain_operator.core.workers import group, program
@@ -54,7 +52,7 @@ def find_pending_method(observed: ObservedJob, status: Status) -> RecoveryMode |
     is_recovering = last is not None and last.recover_seconds is None
     if status.torchrun_fallback is not None or (status.snapshot_use is None and not is_recovering):
         return None
-    report = _get_first_report(observed)
+    report = get_first_report(observed)
     if observed.job.status.finished or (report is not None and _has_new_step(report, status)):
         return None
     if not is_recovering and report is None and is_true(status.conditions, ConditionType.RUNNING):
@@ -85,7 +83,7 @@ def has_open_method(observed: ObservedJob, status: Status) -> bool:
 
 def find_restored_method(observed: ObservedJob) -> RecoveryMode:
     """Return the method with which the current incarnation has got its state."""
-    report = _get_first_report(observed)
+    report = get_first_report(observed)
     if report is not None and report.restore is not None and report.restore.source == "memory":
         return RecoveryMode.MEMORY
     return RecoveryMode.CHECKPOINT
@@ -102,7 +100,7 @@ def find_failed_method(observed: ObservedJob, status: Status, cause: MemberFailu
         has_attempts = status.incarnation - last.incarnation < MAX_ATTEMPTS
         return method if has_attempts and last.failure_class is not FailureClass.RECOVERY else None
     if method is RecoveryMode.CHECKPOINT and cause.failure_class is FailureClass.CODE:
-        report = _get_first_report(observed)
+        report = get_first_report(observed)
         if report is not None and report.restore is not None and report.restore.is_stored_snapshot:
             return RecoveryMode.MEMORY  # It gets two attempts as well, and the checkpoints are not at fault.
         return method if _has_loaded_additions(status) and observed.job.spec.allows_incomplete else None
@@ -112,104 +110,12 @@ def find_failed_method(observed: ObservedJob, status: Status, cause: MemberFailu
     return method if method is RecoveryMode.MEMORY and (is_crash or cause.failure_class in _METHOD_ERRORS) else None
 
 
-def classify_fault(
-    status: Status, cause: MemberFailure, method: RecoveryMode | None, *, has_returned: bool
-) -> SourceFault:
-    """Return what a failure says about the source of its incarnation.
-
-    Args:
-        status: The status with the latest reports applied.
-        cause: The root cause of the failure.
-        method: The result of `find_failed_method`.
-        has_returned: Whether the same fault has started the recovery.
-    """
-    if cause.repetition is not None:
-        return SourceFault.STEPS_DIFFER
-    has_no_position = status.last_recovery is not None and status.last_recovery.uses_plain_resume
-    if cause.has_lost_position and not has_no_position:
-        return SourceFault.LOST_POSITION
-    if cause.incomplete is not None:
-        return SourceFault.INCOMPLETE
-    if method is None and cause.failure_class is not FailureClass.RECOVERY:
-        return SourceFault.NONE
-    if method is None or has_returned:
-        return SourceFault.POSSIBLE
-    if cause.failure_class is FailureClass.CODE and (method is RecoveryMode.CHECKPOINT or _is_only_loop_state(status)):
-        return SourceFault.FAILS_TO_LOAD
-    return SourceFault.NO_STEP
-
-
-def _is_only_loop_state(status: Status) -> bool:
-    """Return whether the snapshot is a loop's only state, which may still work without its position."""
-    last, attached = status.last_recovery, status.instrumentation
-    if last is None or last.uses_plain_resume or attached is None or attached.integration != "Loop":
-        return False
-    return status.checkpoint is None
-
-
-def describe_history(
-    observed: ObservedJob, status: Status, cause: MemberFailure, method: RecoveryMode | None
-) -> SourceHistory:
-    """Return what the job has tried so far. See `classify_fault` for the arguments."""
-    # The ranks name no state to give up if going back would not help, as when their input is used up.
-    cannot_go_back = cause.has_lost_position and cause.incomplete is None
-    history = SourceHistory(
-        is_first_snapshot_attempt=is_first_snapshot_attempt(status, method),
-        allows_incomplete=observed.job.spec.allows_incomplete or cannot_go_back,
-        requires_exact=observed.job.run.require_exact,
-    )
-    if (state := cause.incomplete) is None:
-        return history
-    earlier = rollback.find_earlier_source(status, state)
-    return replace(history, earlier=earlier, can_go_back=rollback.has_room(status, state))
-
-
-def record_findings(observed: ObservedJob, status: Status, cause: MemberFailure, source: Source) -> Status:
-    """Return the status with what the next ranks must know about the state that these have tried."""
-    if cause.repetition is not None:
-        status = replace(status, repetition=cause.repetition)
-    elif cause.incomplete is not None and source in (Source.EARLIER, Source.OWN_RESUME):
-        status = rollback.record_rollback(status, cause.incomplete, source)
-    else:
-        return status
-    # The ranks may have passed the step of the failure before they knew, which has not completed its recovery.
-    last, report = status.last_recovery, _get_first_report(observed)
-    restore = report.restore if report is not None else None
-    if last is not None and restore is not None and (last.source, last.restored_step) == (restore.source, restore.step):
-        status = replace(status, last_recovery=replace(last, recover_seconds=None))
-    return status
-
-
-def describe_change(cause: MemberFailure, failure: str, fault: SourceFault, source: Source) -> str:
-    """Return why the next incarnation has another source, given the failure and its description with its origin."""
-    if source is Source.INCOMPLETE and fault is SourceFault.FAILS_TO_LOAD:
-        return f"an exact recovery is given up, because the program failed with disttrain's additions in {failure}"
-    if source is Source.INCOMPLETE:
-        return f"the exact position is given up, because in {failure}"
-    if source in (Source.EARLIER, Source.OWN_RESUME):
-        return f"training goes back, because {cause.message}"
-    if fault is SourceFault.STEPS_DIFFER:
-        return cause.message
-    return failure
-
-
-def describe_stop(observed: ObservedJob) -> str:
-    """Return the sentences that follow the failure with which the job ends for lack of a complete state."""
-    if observed.job.run.require_exact:
-        return "The job fails because spec.recovery.requireExact is set"
-    return (
-        "Going back has not led to a complete state, so the job has stopped and keeps all that it has stored. To "
-        "continue from its newest stored state anyway, create the job again with spec.recovery.allowIncomplete: true "
-        "(--allow-incomplete)"
-    )
-
-
 def _precedes_second_load(observed: ObservedJob, status: Status, step: int | None) -> bool:
     """Return whether the second attempt is still in the program's set-up, whose problems are not the snapshot's.
 
     A rank has a step as soon as it has found the snapshot, which is before rank zero reports the restore.
     """
-    report = _get_first_report(observed)
+    report = get_first_report(observed)
     return status.snapshot_use is SnapshotUse.RETRIED and not step and (report is None or report.restore is None)
 
 
@@ -226,7 +132,7 @@ def describe_obstacle(observed: ObservedJob, status: Status, now: datetime) -> s
     method = find_pending_method(observed, status)
     if method is not RecoveryMode.MEMORY:
         return None
-    report = _get_first_report(observed)
+    report = get_first_report(observed)
     pods = group.member_pods(observed).values()
     if report is None and is_true(status.conditions, ConditionType.RUNNING):
         return None  # The operator has restarted, and does not know yet how far the ranks are.
@@ -262,7 +168,7 @@ def is_waiting_for_pause(observed: ObservedJob, status: Status) -> bool:
         or _has_paused_before(status)
     ):
         return False
-    report, stall = _get_first_report(observed), hangs.find_stall(observed)
+    report, stall = get_first_report(observed), hangs.find_stall(observed)
     if report is None or report.restore is None or stall is None or stall.is_deadlock or stall.stall.busy:
         return False
     return find_pending_method(observed, status) is RecoveryMode.MEMORY
@@ -309,7 +215,7 @@ def compute_timeout(observed: ObservedJob) -> timedelta:
     return job.spec.recovery_timeout or timedelta(seconds=default)
 
 
-def _get_first_report(observed: ObservedJob) -> Report | None:
+def get_first_report(observed: ObservedJob) -> Report | None:
     """Return the current report of rank zero's pod, which is the only one that has the restore and the progress."""
     pod = group.member_pods(observed).get(0)
     report = pod.report if pod is not None else None
