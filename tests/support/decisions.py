@@ -31,9 +31,12 @@ from support.snapshots import NOW, make_job, make_pod, running, starting
 LOOP = Instrumentation(integration="Loop", recovery=RecoveryMode.MEMORY)
 
 
-def table(*rows: tuple[dict[str, Any], Any]) -> pytest.MarkDecorator:
-    """Run a test with the `changes` to its usual input and the `expected` result of each row."""
-    return pytest.mark.parametrize(("changes", "expected"), rows, ids=["-".join(row[0]) or "usual" for row in rows])
+def table(**rows: tuple[dict[str, Any], Any]) -> pytest.MarkDecorator:
+    """Run a test with the `changes` to its usual input and the `expected` result of each row.
+
+    The keyword of a row says what a user would see, such as `slow_pod_is_moved`.
+    """
+    return pytest.mark.parametrize(("changes", "expected"), rows.values(), ids=list(rows))
 
 
 def _take(values: dict[str, Any], kind: type) -> dict[str, Any]:

@@ -56,56 +56,113 @@ def on_nodes(*nodes):
 
 
 @table(
-    ({}, {"has_control": True, "may_be_mount": False, "suspects": (B,), "symptom": Symptom.ERROR}),
-    ({"cause": cause(SIGNAL, 0)}, {"has_control": False}),
-    ({"pods": on_nodes("a", "a", "a")}, {"has_control": False}),
-    ({"pods": on_nodes(None, None, None)}, {"has_control": True}),
-    ({"cause": replace(CRASH, suspects=("uid-1", "uid-2"))}, {"has_control": False}),
-    ({"cause": replace(CRASH, suspects=("uid-1",), is_ambiguous=True)}, {"has_control": False}),
-    ({"node_failures": (WITHDRAWN,)}, {"has_control": False}),
-    ({"node_failures": (replace(WITHDRAWN, failure_class=NAN),)}, {"has_control": True}),
-    ({"node_failures": (replace(WITHDRAWN, evidence=Evidence.LEFT),)}, {"has_control": True}),
-    ({"cause": cause(), "pods": beside(pause=WAITING)}, {"has_control": True}),
-    ({"cause": cause(FailureClass.OUTAGE), "pods": beside(pause=WAITING)}, {"has_control": False}),
-    ({"cause": cause(), "pods": beside(pause=WAITING, incarnation=0)}, {"has_control": False}),
-    ({"cause": cause(), "pods": beside(pause=replace(WAITING, busy=True))}, {"has_control": False}),
-    ({"cause": cause(), "pods": beside(agent=None)}, {"has_control": False}),
-    ({"cause": cause(), "pods": beside(failure=failed(kind=FailureClass.NETWORK))}, {"has_control": True}),
-    ({"cause": cause(), "pods": beside(failure=failed(kind=FailureClass.OOM))}, {"has_control": False}),
+    crash_beside_a_healthy_node_blames_its_pod=(
+        {},
+        {"has_control": True, "may_be_mount": False, "suspects": (B,), "symptom": Symptom.ERROR},
+    ),
+    rank_0_has_no_control_because_it_does_other_work=({"cause": cause(SIGNAL, 0)}, {"has_control": False}),
+    single_node_has_no_control=({"pods": on_nodes("a", "a", "a")}, {"has_control": False}),
+    pods_on_unknown_nodes_control_each_other=({"pods": on_nodes(None, None, None)}, {"has_control": True}),
+    two_suspects_have_no_control=({"cause": replace(CRASH, suspects=("uid-1", "uid-2"))}, {"has_control": False}),
+    ambiguous_suspect_has_no_control=(
+        {"cause": replace(CRASH, suspects=("uid-1",), is_ambiguous=True)},
+        {"has_control": False},
+    ),
+    withdrawn_verdict_spoils_the_control=({"node_failures": (WITHDRAWN,)}, {"has_control": False}),
+    withdrawn_verdict_on_another_fault_does_not=(
+        {"node_failures": (replace(WITHDRAWN, failure_class=NAN),)},
+        {"has_control": True},
+    ),
+    node_that_was_left_does_not_spoil_the_control=(
+        {"node_failures": (replace(WITHDRAWN, evidence=Evidence.LEFT),)},
+        {"has_control": True},
+    ),
+    waiting_peer_is_a_control_for_an_error=({"cause": cause(), "pods": beside(pause=WAITING)}, {"has_control": True}),
+    outage_has_no_control=(
+        {"cause": cause(FailureClass.OUTAGE), "pods": beside(pause=WAITING)},
+        {"has_control": False},
+    ),
+    peer_of_an_earlier_start_is_no_control=(
+        {"cause": cause(), "pods": beside(pause=WAITING, incarnation=0)},
+        {"has_control": False},
+    ),
+    busy_peer_may_still_meet_the_error=(
+        {"cause": cause(), "pods": beside(pause=replace(WAITING, busy=True))},
+        {"has_control": False},
+    ),
+    silent_peer_is_no_control=({"cause": cause(), "pods": beside(agent=None)}, {"has_control": False}),
+    peer_that_only_lost_its_connection_is_a_control=(
+        {"cause": cause(), "pods": beside(failure=failed(kind=FailureClass.NETWORK))},
+        {"has_control": True},
+    ),
+    peer_with_its_own_error_is_no_control=(
+        {"cause": cause(), "pods": beside(failure=failed(kind=FailureClass.OOM))},
+        {"has_control": False},
+    ),
     # Mounts
-    ({"cause": cause(message="[Errno 5]"), "progress": Progress(step=1)}, {"may_be_mount": True}),
-    ({"cause": cause(message="[Errno 5]")}, {"may_be_mount": False}),
-    ({"cause": cause(), "progress": Progress(step=1)}, {"may_be_mount": False}),
-    ({"cause": replace(RESET, message="[Errno 104]"), "progress": Progress(step=1)}, {"may_be_mount": False}),
-    ({"cause": cause(FailureClass.HANG, pause_location="a.py:1")}, {"may_be_mount": True}),
+    io_error_during_training_may_be_a_mount=(
+        {"cause": cause(message="[Errno 5]"), "progress": Progress(step=1)},
+        {"may_be_mount": True},
+    ),
+    io_error_before_training_is_no_mount=({"cause": cause(message="[Errno 5]")}, {"may_be_mount": False}),
+    other_error_is_no_mount=({"cause": cause(), "progress": Progress(step=1)}, {"may_be_mount": False}),
+    connection_reset_is_no_mount=(
+        {"cause": replace(RESET, message="[Errno 104]"), "progress": Progress(step=1)},
+        {"may_be_mount": False},
+    ),
+    pause_on_one_line_may_be_a_mount=(
+        {"cause": cause(FailureClass.HANG, pause_location="a.py:1")},
+        {"may_be_mount": True},
+    ),
     # Symptoms
-    ({"cause": cause(), "last_recovery": recovery()}, {"symptom": Symptom.EXCEPTION}),
-    ({"cause": cause(is_inconclusive=True), "last_recovery": recovery()}, {"symptom": Symptom.ERROR}),
-    ({"cause": cause(is_inconclusive=True, step=1), "last_recovery": recovery()}, {"symptom": Symptom.EXCEPTION}),
-    (
+    error_without_progress_would_recur=(
+        {"cause": cause(), "last_recovery": recovery()},
+        {"symptom": Symptom.EXCEPTION},
+    ),
+    bare_exit_code_may_pass=(
+        {"cause": cause(is_inconclusive=True), "last_recovery": recovery()},
+        {"symptom": Symptom.ERROR},
+    ),
+    exit_at_a_known_step_would_recur=(
+        {"cause": cause(is_inconclusive=True, step=1), "last_recovery": recovery()},
+        {"symptom": Symptom.EXCEPTION},
+    ),
+    exit_with_a_traceback_would_recur=(
         {"cause": cause(is_inconclusive=True, traceback="a"), "last_recovery": recovery()},
         {"symptom": Symptom.EXCEPTION},
     ),
-    (
+    lack_of_memory_would_recur=(
         {"cause": cause(FailureClass.OOM, is_inconclusive=True), "last_recovery": recovery()},
         {"symptom": Symptom.EXCEPTION},
     ),
-    ({"cause": cause(NAN)}, {"symptom": Symptom.ERROR}),
-    ({"cause": cause(NAN), "occurrences": (occurrence(),)}, {"symptom": Symptom.ERROR}),
-    ({"cause": cause(), "occurrences": (occurrence(),)}, {"symptom": Symptom.ERROR}),
-    ({"cause": cause(NAN), "occurrences": (occurrence(NAN),)}, {"symptom": Symptom.EXCEPTION}),
+    first_nan_may_pass=({"cause": cause(NAN)}, {"symptom": Symptom.ERROR}),
+    nan_after_a_crash_may_pass=({"cause": cause(NAN), "occurrences": (occurrence(),)}, {"symptom": Symptom.ERROR}),
+    error_after_a_crash_may_pass=({"cause": cause(), "occurrences": (occurrence(),)}, {"symptom": Symptom.ERROR}),
+    second_nan_would_recur=({"cause": cause(NAN), "occurrences": (occurrence(NAN),)}, {"symptom": Symptom.EXCEPTION}),
     # Suspects
-    ({"cause": cause(has_peer_ended=True)}, {"suspects": (), "is_ambiguous": False}),
-    ({"cause": cause(is_volume_full=True)}, {"suspects": ()}),
-    ({"cause": cause(is_before_trainer=True)}, {"suspects": ()}),
-    ({"cause": cause(FailureClass.RECOVERY)}, {"suspects": (), "is_ambiguous": False}),
-    ({"cause": cause(FailureClass.POD), "pods": PODS[:2]}, {"suspects": (B,)}),
-    ({"cause": RESET}, {"suspects": (), "is_ambiguous": True}),
-    ({"cause": RESET, "pods": PODS[1:2], "workers": 2}, {"suspects": (B,), "is_ambiguous": False}),
-    ({"cause": RESET, "pods": PODS[:2], "workers": 2}, {"suspects": (B, A), "is_ambiguous": True}),
-    ({"cause": RESET, "pods": on_nodes("node-0", "node-1", "node-1")}, {"suspects": (B, A)}),
-    ({"cause": RESET, "pods": on_nodes("node-0", None, None)}, {"suspects": ()}),
-    ({"cause": RESET, "pods": on_nodes("a", "a", "a")}, {"suspects": ()}),
+    early_end_of_a_peer_blames_no_pod=({"cause": cause(has_peer_ended=True)}, {"suspects": (), "is_ambiguous": False}),
+    full_volume_blames_no_pod=({"cause": cause(is_volume_full=True)}, {"suspects": ()}),
+    failed_init_container_blames_no_pod=({"cause": cause(is_before_trainer=True)}, {"suspects": ()}),
+    failed_restore_blames_no_pod=({"cause": cause(FailureClass.RECOVERY)}, {"suspects": (), "is_ambiguous": False}),
+    pod_failure_blames_that_pod=({"cause": cause(FailureClass.POD), "pods": PODS[:2]}, {"suspects": (B,)}),
+    reset_among_three_nodes_blames_nobody_yet=({"cause": RESET}, {"suspects": (), "is_ambiguous": True}),
+    reset_of_the_only_pod_blames_it=(
+        {"cause": RESET, "pods": PODS[1:2], "workers": 2},
+        {"suspects": (B,), "is_ambiguous": False},
+    ),
+    reset_between_two_pods_blames_either=(
+        {"cause": RESET, "pods": PODS[:2], "workers": 2},
+        {"suspects": (B, A), "is_ambiguous": True},
+    ),
+    reset_between_two_nodes_blames_either=(
+        {"cause": RESET, "pods": on_nodes("node-0", "node-1", "node-1")},
+        {"suspects": (B, A)},
+    ),
+    reset_among_unknown_nodes_blames_nobody=(
+        {"cause": RESET, "pods": on_nodes("node-0", None, None)},
+        {"suspects": ()},
+    ),
+    reset_within_one_node_blames_nobody=({"cause": RESET, "pods": on_nodes("a", "a", "a")}, {"suspects": ()}),
 )
 def test_occurrence(changes, expected):
     found = faults.build_occurrence(*prepare(changes), NOW)
@@ -145,54 +202,85 @@ KEPT = recovery(STORAGE, obstacle="no room")
 
 
 @table(
-    ({"cause": HARDWARE}, Experiment(LEAVE, (B,))),
-    ({"cause": HARDWARE, "trusted_nodes": frozenset({"node-0"})}, Experiment(LEAVE, (B,))),
-    ({"cause": HARDWARE, "trusted_nodes": frozenset({"*"})}, Experiment(REPLACE, (B,))),
-    ({"cause": HARDWARE, "trusted_nodes": frozenset({"node-1"})}, Experiment(REPLACE, (B,))),
-    ({"cause": HARDWARE, "trusted_nodes": frozenset({"node-0", "node-1"})}, Experiment(REPLACE, (B,))),
-    ({"cause": HARDWARE, "is_local": True}, Experiment(REPLACE, (B,))),
-    ({"cause": HARDWARE, "node_sizes": ({},)}, Experiment(REPLACE, (B,))),
-    ({"cause": HARDWARE, "node_sizes": ({}, {})}, Experiment(LEAVE, (B,))),
-    ({"cause": HARDWARE, "pods": on_nodes(None, None, None)}, Experiment(REPLACE, (suspect(1, None),))),
-    ({"node_failures": SUSPICIONS}, Experiment(LEAVE, (B,))),
-    ({"node_failures": SUSPICIONS, "cause": replace(CRASH, exit_code=137)}, RESTART),
-    ({"node_failures": SUSPICIONS, "cause": replace(CRASH, suspects=("uid-1",), is_ambiguous=True)}, RESTART),
-    ({"node_failures": SUSPICIONS, "cause": cause(STORAGE)}, RESTART),
-    ({"node_failures": (*SUSPICIONS, NodeFailure("node-0", SIGNAL, NOW))}, RESTART),
-    ({"node_failures": (SUSPICIONS[0], replace(SUSPICIONS[0], evidence=Evidence.WITHDRAWN))}, RESTART),
-    (
+    hardware_error_leaves_the_node=({"cause": HARDWARE}, Experiment(LEAVE, (B,))),
+    trust_in_another_node_does_not_hold_it_back=(
+        {"cause": HARDWARE, "trusted_nodes": frozenset({"node-0"})},
+        Experiment(LEAVE, (B,)),
+    ),
+    trust_in_all_nodes_only_replaces_the_pod=(
+        {"cause": HARDWARE, "trusted_nodes": frozenset({"*"})},
+        Experiment(REPLACE, (B,)),
+    ),
+    trusted_node_only_gets_a_new_pod=(
+        {"cause": HARDWARE, "trusted_nodes": frozenset({"node-1"})},
+        Experiment(REPLACE, (B,)),
+    ),
+    node_among_the_trusted_only_gets_a_new_pod=(
+        {"cause": HARDWARE, "trusted_nodes": frozenset({"node-0", "node-1"})},
+        Experiment(REPLACE, (B,)),
+    ),
+    local_run_only_replaces_the_pod=({"cause": HARDWARE, "is_local": True}, Experiment(REPLACE, (B,))),
+    cluster_of_one_node_only_replaces_the_pod=({"cause": HARDWARE, "node_sizes": ({},)}, Experiment(REPLACE, (B,))),
+    cluster_of_two_nodes_allows_the_move=({"cause": HARDWARE, "node_sizes": ({}, {})}, Experiment(LEAVE, (B,))),
+    unknown_node_only_replaces_the_pod=(
+        {"cause": HARDWARE, "pods": on_nodes(None, None, None)},
+        Experiment(REPLACE, (suspect(1, None),)),
+    ),
+    third_crash_on_a_node_leaves_it=({"node_failures": SUSPICIONS}, Experiment(LEAVE, (B,))),
+    kill_from_outside_only_restarts=({"node_failures": SUSPICIONS, "cause": replace(CRASH, exit_code=137)}, RESTART),
+    ambiguous_crash_only_restarts=(
+        {"node_failures": SUSPICIONS, "cause": replace(CRASH, suspects=("uid-1",), is_ambiguous=True)},
+        RESTART,
+    ),
+    other_kind_of_fault_only_restarts=({"node_failures": SUSPICIONS, "cause": cause(STORAGE)}, RESTART),
+    crashes_on_other_nodes_too_only_restart=(
+        {"node_failures": (*SUSPICIONS, NodeFailure("node-0", SIGNAL, NOW))},
+        RESTART,
+    ),
+    withdrawn_suspicion_does_not_count=(
+        {"node_failures": (SUSPICIONS[0], replace(SUSPICIONS[0], evidence=Evidence.WITHDRAWN))},
+        RESTART,
+    ),
+    crash_of_two_pods_only_restarts=(
         {
             "node_failures": (SUSPICIONS[0], NodeFailure("node-0", SIGNAL, NOW)),
             "cause": replace(CRASH, suspects=("uid-0", "uid-1")),
         },
         RESTART,
     ),
-    ({"cause": PAUSE, "last_recovery": PAUSED}, Conclusion.TOLERATE),
-    ({"cause": PAUSE, "last_recovery": PAUSED, "runs_task": True}, RESTART),
-    ({"cause": PAUSE, "last_recovery": PAUSED, "earlier_recoveries": (PAUSED,)}, RESTART),
-    (MOVED | {"last_recovery": KEPT}, Experiment(REPLACE, (B,))),
-    (MOVED | {"last_recovery": recovery(STORAGE)}, Conclusion.RETRY),
-    (MOVED, Conclusion.RETRY),
-    (MOVED | {"last_recovery": KEPT, "cause": CRASH}, Conclusion.RETRY),
-    (MOVED | {"last_recovery": KEPT, "cause": cause(STORAGE, 2)}, RESTART),
+    second_pause_on_a_line_is_tolerated=({"cause": PAUSE, "last_recovery": PAUSED}, Conclusion.TOLERATE),
+    pause_of_a_task_is_restarted=({"cause": PAUSE, "last_recovery": PAUSED, "runs_task": True}, RESTART),
+    pause_that_has_needed_two_restarts_is_a_hang=(
+        {"cause": PAUSE, "last_recovery": PAUSED, "earlier_recoveries": (PAUSED,)},
+        RESTART,
+    ),
+    kept_pod_with_a_bad_mount_is_replaced_after_all=(MOVED | {"last_recovery": KEPT}, Experiment(REPLACE, (B,))),
+    storage_error_after_a_move_is_retried=(MOVED | {"last_recovery": recovery(STORAGE)}, Conclusion.RETRY),
+    storage_error_after_a_move_without_a_record_is_retried=(MOVED, Conclusion.RETRY),
+    crash_in_a_kept_pod_is_retried=(MOVED | {"last_recovery": KEPT, "cause": CRASH}, Conclusion.RETRY),
+    storage_error_of_another_pod_only_restarts=(MOVED | {"last_recovery": KEPT, "cause": cause(STORAGE, 2)}, RESTART),
 )
 def test_response(changes, expected):
     assert faults.choose_response(*prepare(changes), NOW)[1] == expected
 
 
 @table(
-    ({}, True),
-    ({"cause": cause(FailureClass.HANG)}, False),
-    ({"cause": cause(FailureClass.RECOVERY)}, False),
-    ({"cause": replace(RESET, suspects=())}, False),
-    ({"occurrences": (occurrence(),)}, False),
+    reset_after_a_hang_checks_all_pods=({}, True),
+    hang_of_a_known_rank_needs_no_check=({"cause": cause(FailureClass.HANG)}, False),
+    failed_restore_needs_no_check=({"cause": cause(FailureClass.RECOVERY)}, False),
+    diagnosed_link_needs_no_check=({"cause": replace(RESET, suspects=())}, False),
+    reset_after_a_crash_needs_no_check=({"occurrences": (occurrence(),)}, False),
 )
 def test_repeated_link_failure_needs_the_preflight_check(changes, expected):
     _, status, error = prepare({"occurrences": (occurrence(FailureClass.HANG),)} | changes, RESET)
     assert faults.needs_preflight(status, error) is expected
 
 
-@table(({"seconds": 3599}, 2), ({"seconds": 3600}, None), ({"seconds": 4000}, None))
+@table(
+    last_second_of_the_hour_is_free=({"seconds": 3599}, 2),
+    outage_counts_after_an_hour=({"seconds": 3600}, None),
+    longer_outage_counts_too=({"seconds": 4000}, None),
+)
 def test_outage_is_free_for_an_hour(changes, expected):
     cut = occurrence(FailureClass.HANG, symptom=Symptom.CUT_LINK, at=NOW)
     status = running(occurrences=(occurrence(at=later(-9000)), occurrence(FailureClass.OUTAGE), cut))
@@ -204,22 +292,22 @@ NAN_AGAIN = {"current": occurrence(NAN, symptom=Symptom.WRONG_STATE), "occurrenc
 
 
 @table(
-    ({}, (True, None)),
-    ({"occurrences": (occurrence(),)}, (False, None)),
-    ({"current": occurrence(FailureClass.HARDWARE, symptom=Symptom.HARDWARE)}, (False, None)),
-    (
+    first_crash_moves_as_a_precaution=({}, (True, None)),
+    second_crash_must_move=({"occurrences": (occurrence(),)}, (False, None)),
+    hardware_error_must_move=({"current": occurrence(FailureClass.HARDWARE, symptom=Symptom.HARDWARE)}, (False, None)),
+    slow_rank_keeps_working_until_it_moves=(
         {"current": occurrence(SLOW, symptom=Symptom.SLOWNESS), "occurrences": (occurrence(SLOW),), "claim": UNSHARED},
         (True, 1),
     ),
-    (NAN_AGAIN, (True, None)),
-    (NAN_AGAIN | {"claim": SHARED}, (True, None)),
-    (NAN_AGAIN | {"claim": SHARED, "queue": "a"}, (False, None)),
-    (NAN_AGAIN | {"claim": UNSHARED}, (False, None)),
-    (NAN_AGAIN | {"claim": UNSHARED, "response": REPLACE}, (True, None)),
-    (NAN_AGAIN | {"claim": UNSHARED, "occurrences": ()}, (True, None)),
-    ({"pods": [worker(1, exit=exited(1))]}, None),
-    ({"pods": [worker(1, lost="gone")]}, None),
-    ({"pods": [worker(1, deleting=True)]}, None),
+    repeated_nan_keeps_working_until_it_moves=(NAN_AGAIN, (True, None)),
+    shared_claim_lets_the_old_pod_keep_working=(NAN_AGAIN | {"claim": SHARED}, (True, None)),
+    quota_leaves_no_room_for_both_pods=(NAN_AGAIN | {"claim": SHARED, "queue": "a"}, (False, None)),
+    unshared_claim_cannot_serve_two_nodes=(NAN_AGAIN | {"claim": UNSHARED}, (False, None)),
+    unshared_claim_can_serve_a_new_pod_on_its_node=(NAN_AGAIN | {"claim": UNSHARED, "response": REPLACE}, (True, None)),
+    first_nan_moves_as_a_precaution=(NAN_AGAIN | {"claim": UNSHARED, "occurrences": ()}, (True, None)),
+    exited_pod_needs_no_request=({"pods": [worker(1, exit=exited(1))]}, None),
+    lost_pod_needs_no_request=({"pods": [worker(1, lost="gone")]}, None),
+    deleted_pod_needs_no_request=({"pods": [worker(1, deleting=True)]}, None),
 )
 def test_request_for_new_pods(changes, expected):
     values = dict(changes)
@@ -236,10 +324,10 @@ def test_long_history_keeps_its_first_and_last_occurrences():
 
 
 @table(
-    ({}, "no other node had room"),
-    ({"incarnation": 2}, None),
-    ({"incarnation": 0}, None),
-    ({"obstacle": "quota"}, "quota"),
+    lack_of_room_is_recorded=({}, "no other node had room"),
+    later_recovery_is_left_alone=({"incarnation": 2}, None),
+    earlier_recovery_is_left_alone=({"incarnation": 0}, None),
+    known_obstacle_is_kept=({"obstacle": "quota"}, "quota"),
 )
 def test_return_to_a_node_is_a_failed_move(changes, expected):
     history = occurrence(incarnation=0), occurrence(response=LEAVE, targets=(B,))
@@ -248,22 +336,28 @@ def test_return_to_a_node_is_a_failed_move(changes, expected):
 
 
 @table(
-    ({"response": Response.RESTART_RANKS}, ""),
-    ({"response": REPLACE}, "; 3 pods are replaced"),
-    ({"response": REPLACE, "targets": (B,)}, "; pod mnist-1 is replaced"),
-    ({"response": LEAVE, "targets": (B,)}, "; 2 pods are moved off node node-1"),
-    ({"response": LEAVE, "targets": (suspect(0, None),)}, "; pod mnist-0 is replaced"),
+    plain_restart_adds_nothing=({"response": Response.RESTART_RANKS}, ""),
+    all_pods_are_counted=({"response": REPLACE}, "; 3 pods are replaced"),
+    single_pod_is_named=({"response": REPLACE, "targets": (B,)}, "; pod mnist-1 is replaced"),
+    move_names_the_node=({"response": LEAVE, "targets": (B,)}, "; 2 pods are moved off node node-1"),
+    pod_without_a_node_is_only_replaced=(
+        {"response": LEAVE, "targets": (suspect(0, None),)},
+        "; pod mnist-0 is replaced",
+    ),
 )
 def test_description_of_an_experiment(changes, expected):
     assert faults.describe_experiment(observe(*on_nodes(None, "node-1", "node-1")), Experiment(**changes)) == expected
 
 
 @table(
-    ({}, "repeated, so"),
-    ({"response": REPLACE}, "repeated in a new pod, so"),
-    ({"response": LEAVE}, "repeated on another node, so"),
-    ({"response": LEAVE, "incarnation": 7}, "repeated, so"),
-    ({"response": LEAVE, "obstacle": "no room"}, "repeated, and the node may be the cause"),
+    plain_repetition_names_no_place=({}, "repeated, so"),
+    new_pod_is_mentioned=({"response": REPLACE}, "repeated in a new pod, so"),
+    other_node_is_mentioned=({"response": LEAVE}, "repeated on another node, so"),
+    move_for_another_fault_is_not_mentioned=({"response": LEAVE, "incarnation": 7}, "repeated, so"),
+    failed_move_keeps_the_node_a_suspect=(
+        {"response": LEAVE, "obstacle": "no room"},
+        "repeated, and the node may be the cause",
+    ),
 )
 def test_description_of_the_attempts(changes, expected):
     history = occurrence(response=LEAVE), occurrence(incarnation=2)
@@ -304,26 +398,41 @@ def found(step, verified_step):
 
 
 @table(
-    ({}, True),
-    ({"last_recovery": recovery(incarnation=9, recover_seconds=1.0)}, False),
-    ({"pods": reporting(50)}, False),
-    ({"pods": reporting(50), "step": 51}, False),
-    ({"pods": reporting(50), "step": 52}, True),
-    ({"pods": reporting(45)}, True),
-    ({"pods": reporting(45), "last_recovery": LOST_SINCE}, False),
-    ({"pods": reporting(40), "last_recovery": LOST_SINCE}, False),
-    ({"pods": reporting(39), "last_recovery": LOST_SINCE}, True),
-    ({"pods": reporting(51), "last_recovery": LOST_SINCE}, True),
-    ({"pods": reporting(45), "last_recovery": LOST_SINCE, "step": 50}, False),
-    ({"pods": reporting(45), "last_recovery": LOST_SINCE, "step": 51}, True),
-    ({"pods": found(51, 0)}, True),
-    (DAMAGE | {"pods": reporting(verified_step=10)}, False),
-    (DAMAGE | {"pods": reporting(verified_step=11)}, True),
-    (DAMAGE | {"pods": reporting(verified_step=11), "last_recovery": recovery(incarnation=2)}, True),
-    (DAMAGE | {"pods": reporting(verified_step=40), "snapshot": replace(SNAPSHOT, every_steps=10)}, False),
-    (DAMAGE | {"pods": reporting(verified_step=41), "snapshot": replace(SNAPSHOT, every_steps=10)}, True),
-    (DAMAGE | {"pods": reporting(verified_step=11), "snapshot": SNAPSHOT, "steps_per_second": 2.0}, True),
-    (
+    training_beyond_the_fault_ends_it=({}, True),
+    fault_of_this_start_stays_open=({"last_recovery": recovery(incarnation=9, recover_seconds=1.0)}, False),
+    step_of_the_fault_is_not_enough=({"pods": reporting(50)}, False),
+    failure_in_the_next_step_keeps_it_open=({"pods": reporting(50), "step": 51}, False),
+    failure_two_steps_later_ends_it=({"pods": reporting(50), "step": 52}, True),
+    progress_after_its_own_recovery_ends_it=({"pods": reporting(45)}, True),
+    progress_after_a_later_failure_keeps_it_open=({"pods": reporting(45), "last_recovery": LOST_SINCE}, False),
+    step_of_the_later_failure_keeps_it_open=({"pods": reporting(40), "last_recovery": LOST_SINCE}, False),
+    step_before_the_later_failure_ends_it=({"pods": reporting(39), "last_recovery": LOST_SINCE}, True),
+    step_after_the_fault_ends_it_despite_a_later_failure=({"pods": reporting(51), "last_recovery": LOST_SINCE}, True),
+    failure_at_the_same_step_keeps_it_open=({"pods": reporting(45), "last_recovery": LOST_SINCE, "step": 50}, False),
+    failure_beyond_it_ends_it_after_a_later_failure=(
+        {"pods": reporting(45), "last_recovery": LOST_SINCE, "step": 51},
+        True,
+    ),
+    finding_at_a_later_step_ends_it=({"pods": found(51, 0)}, True),
+    nan_stays_open_until_a_later_check=(DAMAGE | {"pods": reporting(verified_step=10)}, False),
+    later_check_ends_a_nan=(DAMAGE | {"pods": reporting(verified_step=11)}, True),
+    later_check_ends_a_nan_during_another_recovery=(
+        DAMAGE | {"pods": reporting(verified_step=11), "last_recovery": recovery(incarnation=2)},
+        True,
+    ),
+    nan_stays_open_for_three_snapshot_intervals=(
+        DAMAGE | {"pods": reporting(verified_step=40), "snapshot": replace(SNAPSHOT, every_steps=10)},
+        False,
+    ),
+    nan_ends_after_three_snapshot_intervals=(
+        DAMAGE | {"pods": reporting(verified_step=41), "snapshot": replace(SNAPSHOT, every_steps=10)},
+        True,
+    ),
+    nan_ends_at_once_without_an_interval=(
+        DAMAGE | {"pods": reporting(verified_step=11), "snapshot": SNAPSHOT, "steps_per_second": 2.0},
+        True,
+    ),
+    nan_stays_open_for_three_timed_intervals=(
         DAMAGE
         | {
             "pods": reporting(verified_step=40),
@@ -332,7 +441,7 @@ def found(step, verified_step):
         },
         False,
     ),
-    (
+    nan_ends_after_three_timed_intervals=(
         DAMAGE
         | {
             "pods": reporting(verified_step=41),
@@ -341,7 +450,7 @@ def found(step, verified_step):
         },
         True,
     ),
-    (
+    timed_intervals_use_the_reported_speed=(
         DAMAGE
         | {
             "pods": reporting(verified_step=40),
@@ -350,16 +459,22 @@ def found(step, verified_step):
         },
         False,
     ),
-    (DAMAGE | {"pods": found(11, 10)}, True),
-    (DAMAGE | {"pods": found(10, 10)}, False),
-    (DAMAGE | {"pods": found(20, 9)}, False),
-    (SLOWNESS | {"pods": reporting(is_balanced=True)}, True),
-    (SLOWNESS | {"pods": reporting(is_balanced=True), "replacement": REQUEST}, False),
-    (SLOWNESS | {"pods": timed(1.0, 1.2, 2.0)}, True),
-    (SLOWNESS | {"pods": timed(1.0, 1.25, 2.0)}, False),
-    (SLOWNESS | {"pods": [worker(1, uid="old")]}, True),
-    (SLOWNESS | {"pods": [worker(1, uid="old")], "replacement": replace(REQUEST, failure_class=SIGNAL)}, True),
-    (SLOWNESS | {"pods": [worker(1, uid="old", deleting=True)]}, False),
+    later_nan_after_a_clean_check_is_a_new_fault=(DAMAGE | {"pods": found(11, 10)}, True),
+    nan_at_the_same_step_is_the_same_fault=(DAMAGE | {"pods": found(10, 10)}, False),
+    nan_without_a_clean_check_is_the_same_fault=(DAMAGE | {"pods": found(20, 9)}, False),
+    balanced_ranks_end_the_slowness=(SLOWNESS | {"pods": reporting(is_balanced=True)}, True),
+    slowness_stays_open_during_its_move=(
+        SLOWNESS | {"pods": reporting(is_balanced=True), "replacement": REQUEST},
+        False,
+    ),
+    moved_rank_at_normal_speed_ends_the_slowness=(SLOWNESS | {"pods": timed(1.0, 1.2, 2.0)}, True),
+    moved_rank_that_is_still_slow_keeps_it_open=(SLOWNESS | {"pods": timed(1.0, 1.25, 2.0)}, False),
+    move_that_was_called_off_ends_the_slowness=(SLOWNESS | {"pods": [worker(1, uid="old")]}, True),
+    other_replacement_does_not_keep_the_slowness_open=(
+        SLOWNESS | {"pods": [worker(1, uid="old")], "replacement": replace(REQUEST, failure_class=SIGNAL)},
+        True,
+    ),
+    slowness_stays_open_while_its_pod_leaves=(SLOWNESS | {"pods": [worker(1, uid="old", deleting=True)]}, False),
 )
 def test_fault_has_ended(changes, expected):
     assert (close(**{"occurrences": (occurrence(step=50),)} | changes).occurrences == ()) is expected
@@ -381,25 +496,61 @@ CONFIRMED, LEFT, SUSPECTED = ({"node-1": each} for each in (Evidence.CONFIRMED, 
 
 
 @table(
-    ({"history": [FIRST]}, (Verdict.TRANSIENT, SUSPECTED)),
-    ({"history": [replace(FIRST, symptom=Symptom.PAUSE)]}, (Verdict.TRANSIENT, {})),
-    ({"history": [replace(FIRST, is_ambiguous=True)]}, (Verdict.TRANSIENT, {})),
-    ({"history": [replace(FIRST, suspects=(A, B))]}, (Verdict.TRANSIENT, {})),
-    ({"history": [FIRST, NEW_POD]}, (Verdict.NODE, CONFIRMED)),
-    ({"history": [FIRST, NEW_POD], "obstacle": "no room"}, (Verdict.TRANSIENT, SUSPECTED)),
-    ({"history": [FIRST, replace(NEW_POD, has_control=False)]}, (Verdict.POD, SUSPECTED)),
-    ({"history": [replace(FIRST, has_control=True), replace(NEW_POD, has_control=False)]}, (Verdict.POD, SUSPECTED)),
-    ({"history": [FIRST, replace(NEW_POD, may_be_mount=True)]}, (Verdict.POD, SUSPECTED)),
-    ({"history": [FIRST, replace(NEW_POD, failure_class=SIGNAL)]}, (Verdict.POD, SUSPECTED)),
-    ({"history": [FIRST, replace(NEW_POD, targets=(suspect(1, None),))]}, (Verdict.POD, SUSPECTED)),
-    ({"history": [FIRST, replace(NEW_POD, targets=(B, OTHER))]}, (Verdict.POD, SUSPECTED)),
-    ({"history": [replace(FIRST, suspects=(A,)), replace(NEW_POD, suspects=(A,), targets=(A,))]}, (Verdict.POD, {})),
-    ({"history": [FIRST, MOVE]}, (Verdict.NODE, CONFIRMED)),
-    ({"history": [replace(FIRST, signature="b"), MOVE]}, (Verdict.NODE, LEFT)),
-    ({"history": [replace(FIRST, suspects=(A,)), MOVE]}, (Verdict.NODE, LEFT)),
-    ({"history": [FIRST, replace(MOVE, is_ambiguous=True)]}, (Verdict.NODE, LEFT)),
-    ({"history": [replace(MOVE, targets=(OTHER,)), MOVE]}, (Verdict.NODE, CONFIRMED)),
-    ({"history": [replace(ECC, targets=(OTHER,)), ECC]}, (Verdict.NODE, CONFIRMED | {"other": Evidence.CONFIRMED})),
+    fault_that_a_restart_healed_leaves_a_suspicion=({"history": [FIRST]}, (Verdict.TRANSIENT, SUSPECTED)),
+    pause_leaves_no_suspicion=({"history": [replace(FIRST, symptom=Symptom.PAUSE)]}, (Verdict.TRANSIENT, {})),
+    ambiguous_fault_leaves_no_suspicion=({"history": [replace(FIRST, is_ambiguous=True)]}, (Verdict.TRANSIENT, {})),
+    fault_of_two_pods_leaves_no_suspicion=({"history": [replace(FIRST, suspects=(A, B))]}, (Verdict.TRANSIENT, {})),
+    new_pod_on_another_node_confirms_the_old_node=({"history": [FIRST, NEW_POD]}, (Verdict.NODE, CONFIRMED)),
+    pod_that_was_kept_proves_nothing=(
+        {"history": [FIRST, NEW_POD], "obstacle": "no room"},
+        (Verdict.TRANSIENT, SUSPECTED),
+    ),
+    without_a_control_only_the_pod_is_blamed=(
+        {"history": [FIRST, replace(NEW_POD, has_control=False)]},
+        (Verdict.POD, SUSPECTED),
+    ),
+    control_must_come_from_the_last_failure=(
+        {"history": [replace(FIRST, has_control=True), replace(NEW_POD, has_control=False)]},
+        (Verdict.POD, SUSPECTED),
+    ),
+    possible_mount_blames_only_the_pod=(
+        {"history": [FIRST, replace(NEW_POD, may_be_mount=True)]},
+        (Verdict.POD, SUSPECTED),
+    ),
+    crash_blames_only_the_pod=({"history": [FIRST, replace(NEW_POD, failure_class=SIGNAL)]}, (Verdict.POD, SUSPECTED)),
+    pod_on_an_unknown_node_blames_only_the_pod=(
+        {"history": [FIRST, replace(NEW_POD, targets=(suspect(1, None),))]},
+        (Verdict.POD, SUSPECTED),
+    ),
+    two_replaced_pods_blame_no_node=(
+        {"history": [FIRST, replace(NEW_POD, targets=(B, OTHER))]},
+        (Verdict.POD, SUSPECTED),
+    ),
+    new_pod_on_the_same_node_clears_the_node=(
+        {"history": [replace(FIRST, suspects=(A,)), replace(NEW_POD, suspects=(A,), targets=(A,))]},
+        (Verdict.POD, {}),
+    ),
+    successful_move_confirms_the_node=({"history": [FIRST, MOVE]}, (Verdict.NODE, CONFIRMED)),
+    move_after_another_fault_proves_nothing_to_others=(
+        {"history": [replace(FIRST, signature="b"), MOVE]},
+        (Verdict.NODE, LEFT),
+    ),
+    move_after_another_pods_fault_proves_nothing_to_others=(
+        {"history": [replace(FIRST, suspects=(A,)), MOVE]},
+        (Verdict.NODE, LEFT),
+    ),
+    move_after_an_ambiguous_fault_proves_nothing_to_others=(
+        {"history": [FIRST, replace(MOVE, is_ambiguous=True)]},
+        (Verdict.NODE, LEFT),
+    ),
+    only_the_last_node_that_was_left_is_confirmed=(
+        {"history": [replace(MOVE, targets=(OTHER,)), MOVE]},
+        (Verdict.NODE, CONFIRMED),
+    ),
+    each_node_with_a_hardware_error_is_confirmed=(
+        {"history": [replace(ECC, targets=(OTHER,)), ECC]},
+        (Verdict.NODE, CONFIRMED | {"other": Evidence.CONFIRMED}),
+    ),
 )
 def test_verdict(changes, expected):
     history = changes["history"]
@@ -415,7 +566,10 @@ def test_verdict(changes, expected):
     assert (status.last_recovery.verdict, {each.node: each.evidence for each in status.node_failures[1:]}) == expected
 
 
-@table(({"last": MOVE}, "a"), ({"last": ECC}, None))
+@table(
+    verdict_from_a_move_can_be_withdrawn=({"last": MOVE}, "a"),
+    verdict_from_a_hardware_error_stays=({"last": ECC}, None),
+)
 def test_only_the_report_of_a_device_cannot_be_withdrawn(changes, expected):
     status = close(
         occurrences=(FIRST, changes["last"]), node_failures=(NodeFailure("node-1", DEVICE, NOW, Evidence.LEFT),)
@@ -423,7 +577,10 @@ def test_only_the_report_of_a_device_cannot_be_withdrawn(changes, expected):
     assert [each.signature for each in status.node_failures] == [expected]
 
 
-@table(({"symptom": Symptom.LONG_PAUSE}, [0, 2]), ({"symptom": Symptom.ERROR}, [0, 1, 2]))
+@table(
+    healed_pause_is_a_hang_again=({"symptom": Symptom.LONG_PAUSE}, [0, 2]),
+    healed_error_leaves_the_pauses_tolerated=({"symptom": Symptom.ERROR}, [0, 1, 2]),
+)
 def test_pause_that_new_pods_have_ended_is_no_longer_tolerated(changes, expected):
     kinds = FailureClass.HANG, FailureClass.HANG, SLOW
     tolerances = tuple(Tolerance(failure_class=kind, message="", step=step) for step, kind in enumerate(kinds))
@@ -432,12 +589,12 @@ def test_pause_that_new_pods_have_ended_is_no_longer_tolerated(changes, expected
 
 
 @table(
-    ({}, True),
-    ({"node": "node-1"}, False),
-    ({"signature": "b"}, False),
-    ({"at": later(-3599)}, True),
-    ({"at": later(-3600)}, False),
-    ({"at": later(-4000)}, False),
+    same_fault_elsewhere_clears_the_node=({}, True),
+    same_fault_on_the_node_keeps_the_verdict=({"node": "node-1"}, False),
+    other_fault_keeps_the_verdict=({"signature": "b"}, False),
+    verdict_under_an_hour_old_is_withdrawn=({"at": later(-3599)}, True),
+    verdict_of_an_hour_ago_stays=({"at": later(-3600)}, False),
+    older_verdict_stays=({"at": later(-4000)}, False),
 )
 def test_verdict_is_withdrawn_if_the_fault_follows_the_job(changes, expected):
     entry = replace(NodeFailure("old", SIGNAL, NOW, Evidence.CONFIRMED, "a"), **changes)

@@ -30,11 +30,11 @@ REQUEST = Replacement(pods=("uid-1",), failure_class=FailureClass.SIGNAL, reason
 
 
 @table(
-    ({}, True),
-    ({"restart_after": later(5)}, False),
-    ({"replacement": REQUEST}, False),
-    ({"pods": [worker(0), worker(1, connected=False)]}, False),
-    ({"pods": [worker(0), worker(1, incarnation=0)]}, False),
+    ready_group_is_checked=({}, True),
+    back_off_comes_first=({"restart_after": later(5)}, False),
+    replacement_comes_first=({"replacement": REQUEST}, False),
+    disconnected_worker_is_awaited=({"pods": [worker(0), worker(1, connected=False)]}, False),
+    worker_of_an_earlier_start_is_awaited=({"pods": [worker(0), worker(1, incarnation=0)]}, False),
 )
 def test_preflight_begins_when_all_members_are_ready(changes, expected):
     observed = observe(worker(0), worker(1), preflight=PreflightState.REQUESTED, **changes)
@@ -54,20 +54,35 @@ FAILED, WRONG = (PreflightResult(outcome=each) for each in (PreflightOutcome.FAI
 
 
 @table(
-    ({"faulty": BOTH}, "all pods failed"),
-    (
+    failure_of_all_pods_fails_the_job=({"faulty": BOTH}, "all pods failed"),
+    pods_without_nodes_are_named_alone=(
         {"faulty": BOTH, "nodes": (None, None)},
         "all pods failed the preflight check: pod mnist-0: bad; pod mnist-1: bad.",
     ),
-    ({"faulty": BOTH, "nodes": ("a", "a")}, "2 pods are moved off node a"),
-    ({"faulty": dict.fromkeys(range(5), "bad"), "nodes": "abcde"}, "pod mnist-3 on node d: bad; and 1 more."),
-    ({"network_failure": WRONG}, "no pair of pods passed"),
-    ({"network_failure": FAILED}, "the preflight check has ended"),
-    ({"network_failure": WRONG, "spec": None}, "the preflight check has ended"),
-    ({"faulty": BOTH, "spec": None}, "the preflight check has ended"),
-    ({"faulty": BOTH, "spec": None, "nodes": ("a", "a")}, "the preflight check has ended"),
-    ({"faulty": BOTH, "spec": None, "nodes": ("a", "a", "b")}, "2 pods are moved off node a"),
-    ({"faulty": {0: "bad"}, "spec": None, "nodes": (None, None)}, "pod mnist-0 is replaced"),
+    failure_of_one_node_moves_its_pods=({"faulty": BOTH, "nodes": ("a", "a")}, "2 pods are moved off node a"),
+    long_list_of_pods_is_shortened=(
+        {"faulty": dict.fromkeys(range(5), "bad"), "nodes": "abcde"},
+        "pod mnist-3 on node d: bad; and 1 more.",
+    ),
+    wrong_sums_everywhere_fail_the_job=({"network_failure": WRONG}, "no pair of pods passed"),
+    failed_connections_everywhere_let_the_job_start=({"network_failure": FAILED}, "the preflight check has ended"),
+    unrequested_check_forgives_wrong_sums_everywhere=(
+        {"network_failure": WRONG, "spec": None},
+        "the preflight check has ended",
+    ),
+    unrequested_check_forgives_a_failure_of_all_pods=({"faulty": BOTH, "spec": None}, "the preflight check has ended"),
+    unrequested_check_keeps_the_only_node=(
+        {"faulty": BOTH, "spec": None, "nodes": ("a", "a")},
+        "the preflight check has ended",
+    ),
+    unrequested_check_leaves_one_node_of_two=(
+        {"faulty": BOTH, "spec": None, "nodes": ("a", "a", "b")},
+        "2 pods are moved off node a",
+    ),
+    faulty_pod_without_a_node_is_replaced=(
+        {"faulty": {0: "bad"}, "spec": None, "nodes": (None, None)},
+        "pod mnist-0 is replaced",
+    ),
 )
 def test_conclusion_of_the_preflight_check(changes, expected):
     values = dict(changes)
@@ -110,15 +125,18 @@ def slow_link(value):
 
 
 @table(
-    ({"measure": slow_device(6.0)}, (2, [], [], [])),
-    ({"measure": slow_device(6.1)}, (4, [], [1], [])),
-    ({"measure": slow_device(PreflightOutcome.FAILED)}, (2, [1], [], [])),
-    ({"measure": slow_device(PreflightOutcome.WRONG)}, (1, [1], [], [])),
-    ({"measure": slow_device(PreflightOutcome.SKIPPED)}, (4, [], [], [1])),
-    ({"measure": slow_link(6.0005)}, (2, [], [], [])),
-    ({"measure": slow_link(6.1)}, (4, [], [1], [])),
-    ({"measure": slow_link(PreflightOutcome.FAILED)}, (3, [1], [], [])),
-    ({"measure": lambda ranks: PreflightOutcome.FAILED if len(ranks) > 1 else 2.0}, (4, [], [], [0, 1, 2, 3])),
+    device_at_the_limit_passes=({"measure": slow_device(6.0)}, (2, [], [], [])),
+    device_beyond_the_limit_is_slow=({"measure": slow_device(6.1)}, (4, [], [1], [])),
+    device_that_fails_twice_is_faulty=({"measure": slow_device(PreflightOutcome.FAILED)}, (2, [1], [], [])),
+    wrong_result_is_faulty_at_once=({"measure": slow_device(PreflightOutcome.WRONG)}, (1, [1], [], [])),
+    skipped_device_stays_unknown=({"measure": slow_device(PreflightOutcome.SKIPPED)}, (4, [], [], [1])),
+    link_at_the_limit_passes=({"measure": slow_link(6.0005)}, (2, [], [], [])),
+    link_beyond_the_limit_is_slow=({"measure": slow_link(6.1)}, (4, [], [1], [])),
+    pod_whose_links_fail_is_faulty=({"measure": slow_link(PreflightOutcome.FAILED)}, (3, [1], [], [])),
+    failure_of_all_links_blames_nobody=(
+        {"measure": lambda ranks: PreflightOutcome.FAILED if len(ranks) > 1 else 2.0},
+        (4, [], [], [0, 1, 2, 3]),
+    ),
 )
 def test_rounds_and_findings_of_four_pods(changes, expected):
     verdict, rounds = run_rounds(4, changes["measure"])
@@ -126,12 +144,12 @@ def test_rounds_and_findings_of_four_pods(changes, expected):
 
 
 @table(
-    ({"nodes": "a"}, []),
-    ({"nodes": "aa"}, [[(0, 1)]]),
-    ({"nodes": "aab"}, [[(0, 2)]]),
-    ({"nodes": "abc"}, [[(0, 2)], [(0, 1)], [(1, 2)]]),
-    ({"nodes": "abcd"}, [[(0, 3), (1, 2)]]),
-    ({"nodes": "abcde"}, [[(0, 4), (1, 3)], [(0, 2)]]),
+    single_pod_has_no_pair=({"nodes": "a"}, []),
+    two_pods_of_one_node_are_paired=({"nodes": "aa"}, [[(0, 1)]]),
+    pairs_prefer_different_nodes=({"nodes": "aab"}, [[(0, 2)]]),
+    three_nodes_test_every_link=({"nodes": "abc"}, [[(0, 2)], [(0, 1)], [(1, 2)]]),
+    four_nodes_need_one_round=({"nodes": "abcd"}, [[(0, 3), (1, 2)]]),
+    fifth_node_needs_a_second_round=({"nodes": "abcde"}, [[(0, 4), (1, 3)], [(0, 2)]]),
 )
 def test_pairs_of_healthy_pods(changes, expected):
     verdict, rounds = run_rounds(len(changes["nodes"]), lambda _: 2.0, changes["nodes"])
@@ -159,51 +177,102 @@ def update(restore=RESTORE, report=EXACT, **values):
 
 
 @table(
-    ({}, ("ChecksPassed", "3 repeated steps had the same losses as before; checked: model")),
-    ({"checks": CheckResults(incarnation=1, repeated_steps=1)}, ("ChecksPassed", "in total, 4 repeated steps")),
-    (
+    passed_checks_name_the_repeated_steps=(
+        {},
+        ("ChecksPassed", "3 repeated steps had the same losses as before; checked: model"),
+    ),
+    repeated_steps_add_up_over_recoveries=(
+        {"checks": CheckResults(incarnation=1, repeated_steps=1)},
+        ("ChecksPassed", "in total, 4 repeated steps"),
+    ),
+    rounding_is_mentioned=(
         {"report": replace(EXACT, rounding=1.23e-6)},
         (
             "ChecksPassed",
             "3 repeated steps had the same losses as before, up to rounding (relative difference 1.2e-06)",
         ),
     ),
-    ({"report": RecoveryReport(step=10, not_restored=("a",))}, ("StateNotRestored", "not restored: a$")),
-    ({"report": RecoveryReport(step=10, unchecked=("a",))}, ("StateNotChecked", "not checked: a$")),
-    (
+    lost_state_is_named=(
+        {"report": RecoveryReport(step=10, not_restored=("a",))},
+        ("StateNotRestored", "not restored: a$"),
+    ),
+    unchecked_state_is_named=(
+        {"report": RecoveryReport(step=10, unchecked=("a",))},
+        ("StateNotChecked", "not checked: a$"),
+    ),
+    doubt_follows_the_unchecked_state=(
         {"report": RecoveryReport(step=10, unchecked=("a",), doubt="close", repeated_steps=3)},
         ("StateNotChecked", "not checked: a; close$"),
     ),
-    ({"report": replace(EXACT, difference="loss")}, ("StepsDiffer", "loss. Find")),
-    (
+    differing_steps_are_named=({"report": replace(EXACT, difference="loss")}, ("StepsDiffer", "loss. Find")),
+    differing_steps_also_name_lost_state=(
         {"report": replace(EXACT, difference="loss", not_restored=("a",))},
         ("StepsDiffer", "loss; not restored: a. Find"),
     ),
-    ({"checks": CheckResults(doubt="close")}, (exactness.STEPS_CLOSE, "close. That")),
-    ({"report": replace(EXACT, is_comparing=True)}, (exactness.CHECKS_PENDING, "the restored state matches")),
-    ({"report": replace(EXACT, is_comparing=True), "conditions": (SUCCEEDED,)}, ("ChecksPassed", "3")),
-    ({"checks": PENDING}, ("StateNotChecked", "not checked: the state that was restored at step 5;")),
-    ({"checks": replace(PENDING, pending_step=10)}, ("ChecksPassed", "3")),
-    ({"checks": replace(PENDING, incarnation=2)}, ("ChecksPassed", "3")),
-    ({"checks": PENDING, "restore": replace(RESTORE, source="volume")}, ("ChecksPassed", "3")),
-    ({"checks": PENDING, "restore": None, "checkpoint": make_checkpoint(6)}, ("StateNotChecked", "not checked")),
-    ({"checks": PENDING, "restore": None, "checkpoint": make_checkpoint(5)}, ("ChecksPassed", "3")),
-    ({"checks": PENDING, "restore": None, "checkpoint": make_checkpoint(6, 0)}, ("ChecksPassed", "3")),
-    ({"checks": PENDING, "restore": None, "checkpoint": make_checkpoint(6, 2)}, ("ChecksPassed", "3")),
-    ({"report": None, "restore": replace(RESTORE, source="script")}, (exactness.CHECKS_PENDING, "the program")),
-    ({"report": None, "instrumentation": None}, (exactness.CHECKS_PENDING, "the program")),
-    (
+    earlier_doubt_is_kept=({"checks": CheckResults(doubt="close")}, (exactness.STEPS_CLOSE, "close. That")),
+    running_comparison_is_pending=(
+        {"report": replace(EXACT, is_comparing=True)},
+        (exactness.CHECKS_PENDING, "the restored state matches"),
+    ),
+    success_ends_the_comparison=(
+        {"report": replace(EXACT, is_comparing=True), "conditions": (SUCCEEDED,)},
+        ("ChecksPassed", "3"),
+    ),
+    snapshot_from_an_unchecked_start_stays_unchecked=(
+        {"checks": PENDING},
+        ("StateNotChecked", "not checked: the state that was restored at step 5;"),
+    ),
+    same_state_is_checked_now=({"checks": replace(PENDING, pending_step=10)}, ("ChecksPassed", "3")),
+    checks_of_this_start_complete_it=({"checks": replace(PENDING, incarnation=2)}, ("ChecksPassed", "3")),
+    checkpoint_leaves_the_unchecked_start_behind=(
+        {"checks": PENDING, "restore": replace(RESTORE, source="volume")},
+        ("ChecksPassed", "3"),
+    ),
+    checkpoint_from_an_unchecked_start_stays_unchecked=(
+        {"checks": PENDING, "restore": None, "checkpoint": make_checkpoint(6)},
+        ("StateNotChecked", "not checked"),
+    ),
+    checkpoint_of_the_restored_step_is_not_affected=(
+        {"checks": PENDING, "restore": None, "checkpoint": make_checkpoint(5)},
+        ("ChecksPassed", "3"),
+    ),
+    checkpoint_of_an_earlier_start_is_not_affected=(
+        {"checks": PENDING, "restore": None, "checkpoint": make_checkpoint(6, 0)},
+        ("ChecksPassed", "3"),
+    ),
+    checkpoint_of_a_later_start_is_not_affected=(
+        {"checks": PENDING, "restore": None, "checkpoint": make_checkpoint(6, 2)},
+        ("ChecksPassed", "3"),
+    ),
+    scripts_own_resume_is_pending=(
+        {"report": None, "restore": replace(RESTORE, source="script")},
+        (exactness.CHECKS_PENDING, "the program"),
+    ),
+    plain_script_is_pending=({"report": None, "instrumentation": None}, (exactness.CHECKS_PENDING, "the program")),
+    unknown_source_is_pending=(
         {"report": None, "restore": Restore(step=0, source=progress.UNKNOWN_SOURCE)},
         (exactness.CHECKS_PENDING, "the program"),
     ),
-    (
+    snapshot_of_step_0_is_unchecked=(
         {"report": None, "restore": Restore(step=0, source="memory")},
         ("StateNotChecked", "not checked: the state that was restored at step 0$"),
     ),
-    ({"report": None, "restore": None, "conditions": (UNPROTECTED,)}, ("MayHaveStartedOver", "training may")),
-    ({"report": None, "restore": None, "conditions": (UNPROTECTED,), "first_run": None}, None),
-    ({"torchrun_fallback": TorchrunFallback(incarnation=2, step=1, cause="")}, None),
-    ({"pods": [worker(0, restore=Restore(step=0, source="volume"))], "incarnation": 1}, None),
+    unprotected_script_may_have_started_over=(
+        {"report": None, "restore": None, "conditions": (UNPROTECTED,)},
+        ("MayHaveStartedOver", "training may"),
+    ),
+    first_start_has_no_condition=(
+        {"report": None, "restore": None, "conditions": (UNPROTECTED,), "first_run": None},
+        None,
+    ),
+    start_as_under_torchrun_has_no_condition=(
+        {"torchrun_fallback": TorchrunFallback(incarnation=2, step=1, cause="")},
+        None,
+    ),
+    start_from_step_0_has_no_condition=(
+        {"pods": [worker(0, restore=Restore(step=0, source="volume"))], "incarnation": 1},
+        None,
+    ),
 )
 def test_exactness(changes, expected):
     condition = find(update(**changes).conditions, ConditionType.RECOVERY_EXACT)
@@ -213,7 +282,7 @@ def test_exactness(changes, expected):
         assert condition.reason == expected[0] and f"{condition.message}$".startswith(expected[1])
 
 
-@table(({"is_noisy": True}, True), ({"is_noisy": False}, False))
+@table(noisy_program_is_recorded=({"is_noisy": True}, True), exact_program_is_not=({"is_noisy": False}, False))
 def test_noise_is_remembered(changes, expected):
     assert update(report=replace(EXACT, **changes), repetition=REPETITION).repetition.is_noise is expected
     assert update(report=replace(EXACT, **changes)).repetition is None
@@ -224,18 +293,18 @@ DIFFERENT = replace(EXACT, difference="loss")
 
 
 @table(
-    ({}, "Rank 0 had moved from node old to node node-0"),
-    ({"last_recovery": recovery(node="old")}, "A worker had left node old"),
-    ({"last_recovery": recovery(node="node-0")}, None),
-    ({"last_recovery": recovery()}, None),
-    (
+    moved_rank_and_both_nodes_are_named=({}, "Rank 0 had moved from node old to node node-0"),
+    unknown_rank_names_only_the_old_node=({"last_recovery": recovery(node="old")}, "A worker had left node old"),
+    same_node_is_not_suspected=({"last_recovery": recovery(node="node-0")}, None),
+    unknown_node_is_not_suspected=({"last_recovery": recovery()}, None),
+    node_is_suspected_although_a_standby_remains_on_it=(
         {"pods": [worker(0, incarnation=2, recovery=DIFFERENT), worker(1, node="old")], "workers": 2},
         "Rank 0 had moved from node old to node node-0",
     ),
-    ({"replacing": ("uid-0",)}, None),
-    ({"report": EXACT}, None),
-    ({"report": replace(DIFFERENT, not_restored=("a",))}, None),
-    ({"checks": CheckResults(difference="earlier")}, None),
+    pod_that_is_being_replaced_has_not_moved=({"replacing": ("uid-0",)}, None),
+    equal_steps_suspect_nobody=({"report": EXACT}, None),
+    lost_state_explains_the_difference=({"report": replace(DIFFERENT, not_restored=("a",))}, None),
+    earlier_difference_explains_it=({"checks": CheckResults(difference="earlier")}, None),
 )
 def test_differing_steps_after_a_move_suspect_the_old_node(changes, expected):
     status = update(**{"report": DIFFERENT, "last_recovery": MOVED} | changes)
