@@ -1,4 +1,4 @@
-"""Jobs that the last release has started continue after a Helm upgrade, also when they then lose a pod.
+"""Jobs that the last release has started continue after a Helm upgrade, also when they lose a rank or a pod.
 
 The test builds that release's operator from the Git history, and installs its chart in place of the current one.
 """
@@ -19,15 +19,15 @@ from dev import install
 from dev.access import environment, image
 from dev.cluster.images import build, load, storage
 from dev.cluster.paths import REPOSITORY, current_paths
-from support.harness.cluster import CODE_VOLUME, Cluster, Job, job, run_torchrun
+from support.harness.cluster import CODE_VOLUME, PYTHON, SIGNAL_RANK, Cluster, Job, job, run_torchrun
 from support.helm import CHART, Helm
 
 pytestmark = [pytest.mark.cluster, pytest.mark.release, pytest.mark.disruptive, pytest.mark.timeout(1800)]
 
-LAST_RELEASE = "98ae67cc"
+LAST_RELEASE = "1bbeb877"
 OLD_IMAGE = "local.invalid/disttrain/operator:last-release"
 WAIT = ("--wait", "--timeout", "240s")
-UPGRADE_STEP, SNAPSHOT_STEP, FAULT_STEP = 9, 21, 25
+UPGRADE_STEP, CRASH_STEP, SNAPSHOT_STEP, FAULT_STEP = 9, 18, 21, 25
 PROGRAMS = {
     "trainer": {"command": ["python", "/code/with_trainer.py"]},
     "loop": {"command": ["python", "/code/with_loop.py"], "recovery": {"resumeLoops": True}},
@@ -72,7 +72,7 @@ def submit(cluster: Cluster, name: str) -> Job:
     spec = PROGRAMS[name] | {
         "image": image("stock", environment()),
         "workers": 2,
-        "env": [{"name": "PAUSES", "value": f"{UPGRADE_STEP}:FILE {FAULT_STEP}:SIGKILL"}],
+        "env": [{"name": "PAUSES", "value": f"{UPGRADE_STEP}:FILE {CRASH_STEP}:SIGKILL {FAULT_STEP}:SIGKILL"}],
         # A pause must not count as a hang.
         "recovery": {"snapshotEverySteps": 7, "hangTimeoutSeconds": 1200, **PROGRAMS[name].get("recovery", {})},
         "checkpoint": {"volume": {"size": "256Mi"}},
@@ -116,8 +116,12 @@ def test_running_jobs_continue(helm: Helm, cluster: Cluster) -> None:
 
     for train in jobs:
         train.sh(0, f"touch /checkpoints/{train.name}/go")
-        wait_for_step(train, FAULT_STEP)
+        wait_for_step(train, CRASH_STEP)
         train.wait_step(UPGRADE_STEP + 1)  # The new operator understands the reports of the old agents.
+        cluster.kubectl("exec", f"{train.name}-1", "--", PYTHON, "-c", SIGNAL_RANK, "SIGKILL")
+        wait_for_step(train, FAULT_STEP)
+        train.wait_step(CRASH_STEP + 1)
+        assert train.status["recovery"]["last"]["source"] == "memory"  # The old agents follow its assignments.
         assert train.uids() == old_pods[train.name]
         cluster.kubectl("delete", "pod", f"{train.name}-1", "--force", "--grace-period=0")
         cluster.wait_event(train.name, "VersionChanged")
@@ -125,6 +129,6 @@ def test_running_jobs_continue(helm: Helm, cluster: Cluster) -> None:
     for train in jobs:
         assert read_digests(train) == run_undisturbed(cluster, train.name), train.name
         recovery = train.status["recovery"]
-        assert (recovery["count"], recovery["last"]["restoredStep"]) == (1, SNAPSHOT_STEP), train.name
+        assert (recovery["count"], recovery["last"]["restoredStep"]) == (2, SNAPSHOT_STEP), train.name
         assert train.condition("RecoveryExact").get("status") != "False", train.name
         assert set(old_pods[train.name].values()).isdisjoint(train.uids().values())
