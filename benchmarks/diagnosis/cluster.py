@@ -436,7 +436,7 @@ class History:
             assignment.group_rank,
             assignment.peers,
         )
-        has_snapshot = pod.report.has_snapshot and not members.rejects_snapshot
+        has_snapshot = pod.report.has_snapshot and not members.source.drops_snapshot
         pod.update(state=AgentState.RUNNING, instrumentation=_LOOP, has_snapshot=has_snapshot, preflight=None)
         joined = [each for each in self._pods.values() if each.joined == pod.joined]
         if len(joined) == members.workers:

@@ -12,6 +12,7 @@ from typing_extensions import override
 
 from disttrain_contract.env import CheckpointConfig, RunConfig
 from disttrain_contract.messages import Checkpoint, CheckpointProblem
+from disttrain_contract.state_source import StateSource
 from disttrain_runtime.checkpoint.manifest import ExpectedCheckpoint
 from disttrain_runtime.checkpoint.sharing import CheckpointFile
 from disttrain_runtime.config import JobIdentity, RankInfo, WorkerConfig
@@ -46,15 +47,13 @@ class SavingRank(TaskCheckpoints):
         incarnation: int = 1,
         *,
         keep: int = 2,
-        rejects_snapshot: bool = False,
+        source: StateSource = StateSource.NEWEST,
         expected: ExpectedCheckpoint | None = None,
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
         config = WorkerConfig(
             rank_info=RankInfo(),
-            identity=JobIdentity(
-                job="mnist", job_uid="uid", incarnation=incarnation, rejects_snapshot=rejects_snapshot
-            ),
+            identity=JobIdentity(job="mnist", job_uid="uid", incarnation=incarnation, source=source),
             run=RunConfig(entrypoint="a:b", checkpoint=CheckpointConfig(every_seconds=1.0, keep=keep)),
             job_dir=job.volume.job_dir,
         )

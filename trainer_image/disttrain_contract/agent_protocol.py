@@ -33,9 +33,11 @@ from disttrain_contract.messages import (
 from disttrain_contract.preflight import PreflightReport, PreflightRequest
 from disttrain_contract.rollback import RestoreRules
 from disttrain_contract.stall import PauseDiagnostics, Stall
+from disttrain_contract.state_source import StateSource
 from disttrain_contract.step_times import RankTimes
 
-VERSION = 2
+VERSION = 3
+"""An agent of a lower version does not read `Membership.source`, and always takes the newest state."""
 
 
 class AgentState(StrEnum):
@@ -260,17 +262,10 @@ class Membership:
     master_port: int
     image_digest: str = ""
     """Digest of the image in rank zero's pod, for the run record. Empty if it is unknown or not needed."""
-    expects_snapshot: bool = False
-    """The ranks should find a snapshot, so the command need not start again."""
     completed_launches: int = 0
     """The number of launchers in the command that precede the one whose ranks form this group."""
-    rejects_snapshot: bool = False
-    """Whether the snapshot has been given up, so that it is dropped from memory and skipped on the volume."""
-    uses_plain_resume: bool = False
-    """Whether the ranks leave resuming to the framework or the script, or else start the interrupted epoch again."""
+    source: StateSource = StateSource.NEWEST
     rules: RestoreRules = field(default_factory=RestoreRules)
-    skips_restore: bool = False
-    """Whether the ranks run without the feature `recovery`, and so start as they would under torchrun."""
     damaged_step: int = 0
     """The step of the `Finding` whose steps the ranks repeat, or 0. They then look for the rank on which a NaN begins,
     and trust neither the earlier losses nor the script's own saves up to that step."""

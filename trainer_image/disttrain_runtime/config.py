@@ -20,6 +20,7 @@ from disttrain_contract.decode import build, parse_object
 from disttrain_contract.env import CheckpointConfig, EvaluationConfig, ResumePolicy, RunConfig, run_from_json
 from disttrain_contract.remote import SCHEMES, URL_PATTERN
 from disttrain_contract.rollback import RestoreRules
+from disttrain_contract.state_source import StateSource
 from disttrain_contract.strategy import StrategyConfig, strategy_from_json
 from disttrain_runtime.errors import EntrypointError
 from disttrain_runtime.run_record import REVISION_SEPARATOR, RunRecord, build_record
@@ -61,10 +62,8 @@ class JobIdentity:
     """See `Revision.number`."""
     is_updating: bool = False
     """See `Revision.is_pending`."""
-    rejects_snapshot: bool = False
-    """See `Membership.rejects_snapshot`."""
-    uses_plain_resume: bool = False
-    """See `Membership.uses_plain_resume`."""
+    source: StateSource = StateSource.NEWEST
+    """See `Membership.source`."""
     rules: RestoreRules = field(default_factory=RestoreRules)
     """See `Membership.rules`."""
     damaged_step: int = 0
@@ -75,6 +74,16 @@ class JobIdentity:
     """See `Membership.allows_batch_change`."""
     record: RunRecord | None = field(default=None, compare=False)
     """The identity of the run."""
+
+    @property
+    def rejects_snapshot(self) -> bool:
+        """See `StateSource.drops_snapshot`."""
+        return self.source.drops_snapshot
+
+    @property
+    def uses_plain_resume(self) -> bool:
+        """See `StateSource.is_incomplete`."""
+        return self.source.is_incomplete
 
     @property
     def code_id(self) -> str:
@@ -119,8 +128,7 @@ def from_env(env: Mapping[str, str]) -> WorkerConfig:
             incarnation=int(env.get(contract.INCARNATION, "1")),
             revision=int(env.get(contract.REVISION, "0")),
             is_updating=env.get(contract.IS_UPDATING) == "1",
-            rejects_snapshot=env.get(contract.REJECTS_SNAPSHOT) == "1",
-            uses_plain_resume=env.get(contract.PLAIN_RESUME) == "1",
+            source=StateSource(env.get(contract.STATE_SOURCE, StateSource.NEWEST)),
             rules=build(RestoreRules, parse_object(env.get(contract.RESTORE_RULES, "{}"))),
             damaged_step=int(env.get(contract.DAMAGED_STEP, "0")),
             desired_workers=int(env.get(contract.DESIRED_WORKERS, "0")),

@@ -21,6 +21,7 @@ from disttrain_contract.env import RunConfig
 from disttrain_contract.failures import FailureClass
 from disttrain_contract.messages import Checkpoint, Instrumentation, Progress, RecoveryMode, SnapshotReport, Training
 from disttrain_contract.rollback import Repetition, Rollback
+from disttrain_contract.state_source import StateSource
 from disttrain_operator.core.conditions import Condition, JobWarning
 from disttrain_operator.core.pod_problems import PodRefusal, PodWait
 from disttrain_operator.core.scheduling import Amounts
@@ -343,7 +344,7 @@ class Recovery:
 
     @property
     def uses_plain_resume(self) -> bool:
-        """The value of `Membership.uses_plain_resume`, which ends with this recovery."""
+        """Whether the ranks continue from an incomplete state, which ends with this recovery."""
         return self.recover_seconds is None and self.plain_resume
 
     def add_fallback(self, method: RecoveryMode, why: str) -> Recovery:
@@ -763,6 +764,18 @@ class Status:
     def last_started(self) -> int:
         """The current incarnation, or the one before a hold, in which no ranks start."""
         return self.incarnation - (self.hold is not None)
+
+    @property
+    def state_source(self) -> StateSource:
+        """The source of the current incarnation, as `source.record_source` has recorded it."""
+        if self.torchrun_fallback is not None:
+            return StateSource.UNPROTECTED
+        is_incomplete = self.last_recovery is not None and self.last_recovery.uses_plain_resume
+        if self.snapshot_use is SnapshotUse.REJECTED:
+            return StateSource.INCOMPLETE_CHECKPOINT if is_incomplete else StateSource.CHECKPOINT
+        if is_incomplete:
+            return StateSource.INCOMPLETE
+        return StateSource.MEMORY if self.snapshot_use is SnapshotUse.EXPECTED else StateSource.NEWEST
 
     def find_tolerance(self, failure_class: FailureClass, location: str | None = None) -> Tolerance | None:
         """Return the entry of `tolerances` for a finding, or None."""

@@ -27,7 +27,7 @@ def start_connected(start: StartAgent, rig: Rig, *args: str, **options: Any) -> 
     return start("--steps=60", "--pause=0.01", *args, url=url, ca=rig.certificates.ca, **options)
 
 
-def assignment(incarnation: int, workers: int = 1, processes: int = 3, expects_snapshot: bool = False) -> Assignment:
+def assignment(incarnation: int, workers: int = 1, processes: int = 3) -> Assignment:
     """Return an assignment whose group uses a new port."""
     members = Membership(
         incarnation=incarnation,
@@ -35,7 +35,6 @@ def assignment(incarnation: int, workers: int = 1, processes: int = 3, expects_s
         processes_per_worker=processes,
         master_addr="127.0.0.1",
         master_port=allocate_port(),
-        expects_snapshot=expects_snapshot,
     )
     return Assignment(job_uid="job-uid", incarnation=incarnation, membership=members)
 

@@ -29,6 +29,7 @@ from disttrain_contract.failures import FailureClass
 from disttrain_contract.messages import Failure, Instrumentation, Progress, RecoveryMode, Restore
 from disttrain_contract.rank_protocol import RankBody, RankEvent
 from disttrain_contract.stall import Stall
+from disttrain_contract.state_source import StateSource
 from disttrain_contract.topology import master_port
 from disttrain_runtime.agent import state_machine as sm
 from disttrain_runtime.agent.command.controller import CommandCallbacks, CommandController
@@ -292,7 +293,7 @@ class App:
             storage.leave_group()
         elif members is not None and agent.files_incarnation < members.incarnation:
             # The runtime resumes a framework or a task by itself, whereas a loop may first load the script's files.
-            needs_files = not members.expects_snapshot or self._integration == "Loop"
+            needs_files = members.source is not StateSource.MEMORY or self._integration == "Loop"
             storage.join_group(members, sm.get_group_rank(self._config, assignment), needs_files=needs_files)
 
     def _on_fenced(self, incarnation: int) -> None:
@@ -553,7 +554,7 @@ class App:
         return True
 
     def _on_ranks_started(self, members: Membership, live: frozenset[int], failure: Failure | None) -> None:
-        if members.expects_snapshot or self._snapshot_memory.has_snapshot:
+        if members.source is StateSource.MEMORY or self._snapshot_memory.has_snapshot:
             self._watchdog.expect_snapshot()
         self._agent = sm.record_live_ranks(self._agent, live)
         if failure is not None:

@@ -157,11 +157,11 @@ class StateFinder:
 
     @property
     def _uses_framework_resume(self) -> bool:
-        return self._runtime.config.identity.uses_plain_resume and self._call.plain_resume is PlainResume.FRAMEWORK
+        return self._runtime.config.identity.source.is_incomplete and self._call.plain_resume is PlainResume.FRAMEWORK
 
     def _prefers_own_step(self, world_size: int | None) -> bool:
         """Return whether the script has resumed by itself, and state from this many ranks would lack its position."""
-        is_lost = self._runtime.config.identity.uses_plain_resume or world_size != self._group.world_size
+        is_lost = self._runtime.config.identity.source.is_incomplete or world_size != self._group.world_size
         return is_lost and self._can_use_own_resume
 
     def _refuse_to_start_over(self) -> None:

@@ -20,7 +20,7 @@ from disttrain_contract.agent_protocol import AgentState, Assignment, SnapshotTr
 from disttrain_operator.core import admission, timing
 from disttrain_operator.core.actions import Assign, Event, Plan
 from disttrain_operator.core.lifecycle import gang
-from disttrain_operator.core.model import MAX_CAUSE_LENGTH, ObservedJob, Pod, Replacement, SnapshotUse, Status
+from disttrain_operator.core.model import MAX_CAUSE_LENGTH, ObservedJob, Pod, Replacement, Status
 from disttrain_operator.core.recovery import membership
 from disttrain_operator.core.workers import group, relocation, versions
 from disttrain_operator.core.workers.members import member_indices
@@ -163,7 +163,7 @@ def _describe_lack_of_room(observed: ObservedJob) -> str:
 
 
 def _has_state(observed: ObservedJob, pod: Pod) -> bool:
-    return group.has_snapshot(pod) and observed.job.status.snapshot_use is not SnapshotUse.REJECTED
+    return group.has_snapshot(pod) and not observed.job.status.state_source.drops_snapshot
 
 
 def _build_transfer(status: Status, old: Pod, action: TransferAction) -> SnapshotTransfer:
@@ -290,7 +290,7 @@ class _Round:
         # A standby on the node would bring the job back to it.
         standbys = [pod for pod in group.standby_pods(observed) if pod.node in request.excluded_nodes]
         holders = (pod for pod in group.member_pods(observed).values() if pod.uid not in uncopied)
-        keeps_use = status.snapshot_use is SnapshotUse.REJECTED or any(map(group.has_snapshot, holders))
+        keeps_use = status.state_source.drops_snapshot or any(map(group.has_snapshot, holders))
         status = replace(
             status,
             members=tuple(indices.get(index, index) for index in member_indices(observed.job)),

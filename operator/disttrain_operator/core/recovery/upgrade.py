@@ -1,4 +1,4 @@
-"""Replaces the older pods of a group that cannot start because its members have different builds of the runtime.
+"""Replaces the older pods of a group that cannot start because its members have different builds, or too old a one.
 
 The newest pod shows which build a replacement would get. The older pods first save their state, because their memory
 ends with them. This is not a failure, and the budget is not charged.
@@ -31,13 +31,14 @@ def replace_older_pods(observed: ObservedJob, now: datetime) -> Plan | None:
     conditions = remove_condition(status.conditions, ConditionType.WORKERS_READY)
     use = status.snapshot_use if source.is_rejection_pending(observed) else None
     status = replace(status, replacing=(*status.replacing, *older), conditions=conditions, snapshot_use=use)
-    message = f"replacing {format_count(len(older), 'pod')} with another version of disttrain than pod {newest.name}"
+    other = "the operator" if newest.uid in older else f"pod {newest.name}"
+    message = f"replacing {format_count(len(older), 'pod')} with another version of disttrain than {other}"
     return Plan(status=status, events=(Event("VersionChanged", message),), requeue_at=now, reason=message)
 
 
 def _is_older(observed: ObservedJob, pod: Pod, newest: Pod) -> bool:
     """Leave out pods that were created for this start from the current image, so that the replacements end."""
-    if versions.get_build(pod) == versions.get_build(newest):
+    if versions.get_build(pod) == versions.get_build(newest) and not versions.ignores_source(observed, pod):
         return False
     running = find(observed.job.status.conditions, ConditionType.RUNNING)
     precedes_start = running is not None and pod.created is not None and pod.created < running.since

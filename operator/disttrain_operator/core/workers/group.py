@@ -20,7 +20,7 @@ from disttrain_contract.rollback import RestoreRules
 from disttrain_operator.core import admission, timing
 from disttrain_operator.core.actions import Assign, CreatePod, DeletePod
 from disttrain_operator.core.conditions import UPDATING, ConditionType, find, is_true
-from disttrain_operator.core.model import HARMLESS_LOCATION, Job, ObservedJob, Pod, SnapshotUse, Status
+from disttrain_operator.core.model import HARMLESS_LOCATION, Job, ObservedJob, Pod, Status
 from disttrain_operator.core.workers import node_health, program, relocation, silence
 from disttrain_operator.core.workers.members import all_member_pods, member_indices
 
@@ -337,11 +337,8 @@ def build_membership(observed: ObservedJob, completed_launches: int = 0) -> Memb
         master_addr=master.ip,
         master_port=topology.master_port(job.status.incarnation, master.report.port_block if master.report else None),
         image_digest=(master.image_digest or "") if records_run else "",
-        expects_snapshot=job.status.snapshot_use is SnapshotUse.EXPECTED,
-        rejects_snapshot=job.status.snapshot_use is SnapshotUse.REJECTED,
-        uses_plain_resume=job.status.last_recovery is not None and job.status.last_recovery.uses_plain_resume,
+        source=job.status.state_source,
         rules=_build_restore_rules(job),
-        skips_restore=job.status.torchrun_fallback is not None,
         damaged_step=_find_damaged_step(job.status),
         desired_workers=job.spec.workers,
         allows_batch_change=job.spec.allows_batch_change,

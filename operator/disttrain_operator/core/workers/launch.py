@@ -8,8 +8,9 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from disttrain_contract.agent_protocol import Assignment, LaunchState
+from disttrain_contract.state_source import StateSource
 from disttrain_operator.core.actions import Assign
-from disttrain_operator.core.model import ObservedJob, Pod, SnapshotUse
+from disttrain_operator.core.model import ObservedJob, Pod
 from disttrain_operator.core.workers import group
 
 
@@ -23,7 +24,7 @@ def count_completed_launches(observed: ObservedJob) -> int:
         return 0  # An updated command may have other launchers.
     states = [_get_state(pod) for pod in group.member_pods(observed).values()]
     counts = {state.completed if state.is_active else 0 for state in states}
-    if observed.job.status.snapshot_use is SnapshotUse.EXPECTED:
+    if observed.job.status.state_source is StateSource.MEMORY:
         return max(counts, default=0)
     return counts.pop() if len(counts) == 1 and not any(state.must_rerun for state in states) else 0
 

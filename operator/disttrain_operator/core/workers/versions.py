@@ -1,12 +1,15 @@
 """Compares the builds of the runtime in a job's pods, which differ after an upgrade or a rollback of the chart.
 
-Ranks of two builds may not understand each other, so they never form a group. `upgrade` replaces the older pods.
+Ranks of two builds may not understand each other, so they never form a group. Nor does an older agent start ranks
+from a source of state that it cannot be told. In both cases, `upgrade` replaces the older pods.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterable
 
+from disttrain_contract.agent_protocol import VERSION
+from disttrain_contract.state_source import StateSource
 from disttrain_operator.core.conditions import ConditionType, is_true
 from disttrain_operator.core.model import ObservedJob, Pod
 from disttrain_operator.core.workers import group
@@ -22,11 +25,28 @@ def index_by_build(pods: Iterable[Pod]) -> dict[str, Pod]:
     return {get_build(pod): pod for pod in pods if group.is_ready(pod)}
 
 
+def ignores_source(observed: ObservedJob, pod: Pod) -> bool:
+    """Return whether a pod's agent would take the newest state, although the job has given that up.
+
+    `MEMORY` only permits a shortcut to the same state, so an ordinary restart keeps the older pods and their memory.
+    """
+    is_given_up = observed.job.status.state_source not in (StateSource.NEWEST, StateSource.MEMORY)
+    return is_given_up and pod.report is not None and pod.report.version < VERSION
+
+
 def describe_mismatch(observed: ObservedJob) -> str | None:
-    """Return a message if the members of a group that has yet to start have several builds."""
+    """Return a message if the members of a group that has yet to start have several builds, or one that is too old."""
     if is_true(observed.job.status.conditions, ConditionType.RUNNING):
         return None
-    builds = index_by_build(group.member_pods(observed).values())
+    members = group.member_pods(observed).values()
+    # Ranks that have started have had their source from the previous operator.
+    waiting = (pod for pod in members if group.is_ready(pod) and not _has_started(pod, observed.job.status.incarnation))
+    if (old := next((pod for pod in waiting if ignores_source(observed, pod)), None)) is not None:
+        return (
+            f"pod {old.name} has an older version of disttrain than this restart needs. Older pods are replaced. If "
+            "new pods are too old as well, set the chart's image.digest, then suspend and resume the job"
+        )
+    builds = index_by_build(members)
     if len(builds) <= 1:
         return None
     details = ", ".join(f"{pod.name} has {build}" for build, pod in builds.items())
@@ -34,6 +54,10 @@ def describe_mismatch(observed: ObservedJob) -> str | None:
         f"workers differ in their version of disttrain ({details}). Older pods are replaced. If new pods differ too, "
         "set the chart's image.digest, then suspend and resume the job"
     )
+
+
+def _has_started(pod: Pod, incarnation: int) -> bool:
+    return group.is_active(pod, incarnation) or group.is_finished(pod, incarnation)
 
 
 def describe_obstacle(observed: ObservedJob, standby: Pod, builds: dict[str, Pod]) -> str | None:

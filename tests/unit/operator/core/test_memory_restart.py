@@ -11,6 +11,7 @@ import pytest
 from disttrain_contract.agent_protocol import AgentState
 from disttrain_contract.failures import FailureClass
 from disttrain_contract.messages import Failure, Instrumentation, Progress, RecoveryMode, Restore, SnapshotReport
+from disttrain_contract.state_source import StateSource
 from disttrain_operator.core.actions import DeletePod, Plan
 from disttrain_operator.core.model import NodeProblem, Pod, SnapshotUse
 from disttrain_operator.manifests.pacing import PROGRESS_INTERVAL, next_write_time
@@ -76,9 +77,7 @@ def test_second_attempt_loads_the_same_memory() -> None:
     job = restart_ranks()
     job.plan(22, starting(0), crashed(1, 2, failed("first")))
     assignments = get_assignments(job.plan(23, idle(0, 3), idle(1, 3))).values()
-    assert [a.membership and (a.membership.expects_snapshot, a.membership.rejects_snapshot) for a in assignments] == [
-        (False, False)
-    ] * 2
+    assert [a.membership and a.membership.source for a in assignments] == [StateSource.NEWEST] * 2
     job.plan(24, training(0, 3, step=26, restore=FROM_MEMORY), training(1, 3))
     assert (job.recovery.method, job.recovery.lost_steps, job.status.attempts) == ("Memory", 0, 1)
     assert re.fullmatch("Memory: .*first", job.recovery.fallback or "")
@@ -90,7 +89,7 @@ def test_checkpoint_follows_two_attempts(kind: FailureClass) -> None:
     job.plan(22, starting(0, restore=FROM_MEMORY), crashed(1, 2, failed("first", kind)))
     job.plan(23, starting(0, 3, restore=FROM_MEMORY), crashed(1, 3, failed("second", kind)))
     assignments = get_assignments(job.plan(24, idle(0, 4), idle(1, 4))).values()
-    assert [a.membership and a.membership.rejects_snapshot for a in assignments] == [True, True]
+    assert [a.membership and a.membership.source for a in assignments] == [StateSource.CHECKPOINT] * 2
     job.plan(25, training(0, 4, step=26, restore=Restore(step=20, source="volume")), training(1, 4))
     assert (job.recovery.method, job.recovery.lost_steps, job.status.attempts) == ("Checkpoint", 5, 1)
     assert re.fullmatch("Memory: .*first; Memory: .*second", job.recovery.fallback or "")

@@ -36,7 +36,9 @@ def fail_twice(
 def list_flags(job: CommandJob, seconds: int) -> list[bool | None]:
     number = job.status.incarnation
     pods = [replace(idle(index, number), uid=f"new-{index}", incarnation=number) for index in range(2)]
-    return [a.membership and a.membership.uses_plain_resume for a in get_assignments(job.plan(seconds, *pods)).values()]
+    return [
+        a.membership and a.membership.source.is_incomplete for a in get_assignments(job.plan(seconds, *pods)).values()
+    ]
 
 
 @pytest.mark.parametrize("integration", ["Trainer", "Lightning", "Loop"])

@@ -15,6 +15,7 @@ import pytest
 pytest.importorskip("torch")
 
 from disttrain_contract.paths import CACHES
+from disttrain_contract.state_source import StateSource
 from disttrain_runtime.checkpoint import stored_snapshots
 from disttrain_runtime.checkpoint.fence import Fence, FenceHolder
 from disttrain_runtime.checkpoint.locks import file_lock
@@ -174,7 +175,7 @@ def test_snapshot_is_loaded_twice_without_a_new_step(job: CheckpointDir) -> None
 
 def test_rejection_by_the_operator_lasts(job: CheckpointDir) -> None:
     store(job)
-    assert [restore(job, rejects_snapshot=True), restore(job)] == [0, 0]
+    assert [restore(job, source=StateSource.CHECKPOINT), restore(job)] == [0, 0]
 
 
 def test_snapshot_of_another_task_prevents_a_start_at_zero(job: CheckpointDir) -> None:
@@ -198,4 +199,5 @@ def test_snapshot_goes_to_its_stage(job: CheckpointDir) -> None:
 
 def test_failed_load_gets_a_second_attempt(job: CheckpointDir) -> None:
     store(job)
-    assert [restore(job, rejects_snapshot=attempt > 0) for attempt in range(3)] == [7, 7, 0]
+    sources = StateSource.NEWEST, StateSource.CHECKPOINT, StateSource.CHECKPOINT
+    assert [restore(job, source=source) for source in sources] == [7, 7, 0]

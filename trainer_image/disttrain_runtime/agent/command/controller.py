@@ -24,6 +24,7 @@ from disttrain_contract.exits import ExitCode
 from disttrain_contract.failures import FailureClass
 from disttrain_contract.launchers import PYTHON
 from disttrain_contract.messages import Failure
+from disttrain_contract.state_source import StateSource
 from disttrain_contract.topology import rank_of
 from disttrain_runtime.agent.command.group_check import ExpectedGroup, GroupCheck
 from disttrain_runtime.agent.command.program import Program, decide_launch, name_script, plan_per_pod, plan_program
@@ -150,7 +151,7 @@ class CommandController:
         self._killed.clear()
         self._has_absent_rank = False
         is_elsewhere = members.completed_launches != len(self._completed)
-        if self._launch and (is_elsewhere or (self._must_rerun and not members.expects_snapshot)):
+        if self._launch and (is_elsewhere or (self._must_rerun and members.source is not StateSource.MEMORY)):
             logger.info("the command starts again from the top")
             self._end_launch()
         if self._launch is None:

@@ -18,6 +18,7 @@ from disttrain_contract.agent_protocol import Membership
 from disttrain_contract.env import LaunchMode, RunConfig, WorkerEnv
 from disttrain_contract.features import DISABLE_VARIABLE, Feature
 from disttrain_contract.launchers import PYTHON, add_torchrun_options, parse_launcher, torchrun_env
+from disttrain_contract.state_source import StateSource
 from disttrain_contract.strategy import runtime_modules
 from disttrain_contract.topology import rank_env, rank_of
 from disttrain_runtime.agent.launching.python_command import can_fork, parse_python_command
@@ -199,8 +200,7 @@ def _build_position_environment(
     position = rank_env(members, group_rank, local_rank, worker.job_uid)
     digest = {env.IMAGE_DIGEST: members.image_digest} if members.image_digest else {}
     incarnation = {env.INCARNATION: str(members.incarnation)}
-    incarnation[env.REJECTS_SNAPSHOT] = str(int(members.rejects_snapshot))
-    incarnation[env.PLAIN_RESUME] = str(int(members.uses_plain_resume))
+    incarnation[env.STATE_SOURCE] = members.source.value
     incarnation[env.RESTORE_RULES] = json.dumps(asdict(members.rules))
     incarnation[env.DAMAGED_STEP] = str(members.damaged_step)
     incarnation[env.DESIRED_WORKERS] = str(members.desired_workers)
@@ -217,7 +217,7 @@ def _build_position_environment(
 def _build_rank_environment(
     worker: WorkerEnv, members: Membership, group_rank: int, local_rank: int, base: Mapping[str, str]
 ) -> dict[str, str]:
-    if members.skips_restore:
+    if members.source is StateSource.UNPROTECTED:
         base = {**base, DISABLE_VARIABLE: f"{base.get(DISABLE_VARIABLE, '')},{Feature.RECOVERY.value}".lstrip(",")}
     return (
         build_base_environment(worker, members.processes_per_worker, base)

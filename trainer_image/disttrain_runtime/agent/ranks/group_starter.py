@@ -137,7 +137,7 @@ class GroupStarter:
 
     def _make_room(self, members: Membership) -> asyncio.Task[None] | None:
         self.evictor.store = self._storage.create_snapshot_store(members.incarnation)
-        if members.rejects_snapshot:  # The ranks would drop it only after a part of their set-up.
+        if members.source.drops_snapshot:  # The ranks would drop it only after a part of their set-up.
             self._snapshots.clear()
         return self.evictor.make_room(self._peak.bytes, was_oom_killed=members.was_oom_killed)
 

@@ -15,6 +15,7 @@ from typing import Protocol
 from disttrain_contract.agent_protocol import Assignment, Membership, Preparation, Report
 from disttrain_contract.env import POD_CACHE, WorkerEnv
 from disttrain_contract.messages import CheckpointProblem, Failure
+from disttrain_contract.state_source import StateSource
 from disttrain_runtime.agent.group_fence import GroupFence
 from disttrain_runtime.agent.reporting.success import record_success
 from disttrain_runtime.agent.storage import run_check
@@ -76,7 +77,8 @@ class VolumeStorage(PodStorage):
         return partial(is_run_refused, self.job_dir, self._describe_run(members), self._worker.run.checkpoint.resume)
 
     def check_run(self, members: Membership) -> asyncio.Future[Failure | None] | None:
-        is_needed = self._may_be_refused and not members.expects_snapshot  # Otherwise the job has trained already.
+        # A job with a snapshot has trained already.
+        is_needed = self._may_be_refused and members.source is not StateSource.MEMORY
         if self._run_check is None and self.job_dir is not None and is_needed:
             policy = self._worker.run.checkpoint.resume
             self._run_check = run_check.start_check(self.job_dir, self._describe_run(members), policy)

@@ -17,6 +17,7 @@ from functools import partial
 from pathlib import Path
 
 from disttrain_contract import env
+from disttrain_contract.state_source import StateSource
 from disttrain_runtime.instrumentation import records
 from disttrain_runtime.rank.connection import get_connection
 from disttrain_runtime.rank.features import guarded
@@ -71,7 +72,7 @@ class RunHistory:
     @guarded(Feature.TRACKERS)
     def find_run(self, name: object) -> str | None:
         """Return the ID of the run to continue, if there is one. Call `add_run` once a run has been started."""
-        if os.environ.get(env.PLAIN_RESUME) == "1":
+        if StateSource(os.environ.get(env.STATE_SOURCE, StateSource.NEWEST)).is_incomplete:
             return None
         runs = self._read_runs()
         connection = get_connection()

@@ -11,6 +11,7 @@ import pytest
 from disttrain_contract.agent_protocol import AgentState
 from disttrain_contract.failures import FailureClass
 from disttrain_contract.messages import Instrumentation, RecoveryMode, RecoveryReport, Restore
+from disttrain_contract.state_source import StateSource
 from disttrain_operator.core.actions import Assign, DeletePod
 from disttrain_operator.core.conditions import ConditionType
 from disttrain_operator.core.model import ClaimSpec, Pod, Rule, RuleAction, SnapshotUse
@@ -72,7 +73,7 @@ def assert_fallback(job: CommandJob, why: str) -> None:
 def test_next_group_expects_snapshot() -> None:
     job = fail_rank_one()
     assignments = get_assignments(job.plan(20, training(0), crashed(1, failure=KILLED))).values()
-    assert [a.membership and a.membership.expects_snapshot for a in assignments] == [True] * 2
+    assert [a.membership and a.membership.source for a in assignments] == [StateSource.MEMORY] * 2
     assert condition(job.plan(21, training(0, 2), replacement(1)), ConditionType.RUNNING).reason == "Restoring"
     assert job.status.state == "Restarting"
     assert job.status.instrumentation == LOOP, "a starting replacement does not change it"
@@ -276,7 +277,7 @@ def test_smaller_group_expects_only_a_resizable_snapshot(can_resize: bool) -> No
     job.plan(10, pod, dead(1))
     (assignment,) = get_assignments(job.plan(10, pod)).values()
     assert job.status.members == (0,)
-    assert assignment.membership is not None and assignment.membership.expects_snapshot == can_resize
+    assert assignment.membership is not None and (assignment.membership.source is StateSource.MEMORY) == can_resize
 
 
 def test_status_keeps_the_mode_of_training() -> None:

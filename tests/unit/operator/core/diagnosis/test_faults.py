@@ -11,6 +11,7 @@ from disttrain_contract.agent_protocol import AgentState, Report
 from disttrain_contract.failures import FailureClass
 from disttrain_contract.messages import Finding, Instrumentation, Progress, RecoveryMode, RecoveryReport, Restore
 from disttrain_contract.stall import Phase, Severity, Stall
+from disttrain_contract.state_source import StateSource
 from disttrain_contract.step_times import StepTimes, Straggler
 from disttrain_operator.core.actions import Plan
 from disttrain_operator.core.conditions import ConditionType, WarningType
@@ -520,7 +521,7 @@ def test_script_starts_without_restore(own_step: int, steps_per_second: float, m
     decision = fail_after_restores(job, steps_per_second)
     assert "as it would under torchrun" in condition(decision, ConditionType.RECOVERABLE).message
     members = [each.membership for each in get_assignments(job.plan(100, idle(0, 2), idle(1, 2))).values()]
-    assert [(each.skips_restore, each.rejects_snapshot) for each in members] == [(True, False)] * 2
+    assert [each.source for each in members] == [StateSource.UNPROTECTED] * 2
 
 
 @pytest.mark.parametrize(

@@ -7,6 +7,7 @@ import pytest
 from disttrain_contract.failures import FailureClass
 from disttrain_contract.messages import Instrumentation, Progress, RecoveryMode, RecoveryReport, Restore
 from disttrain_contract.rollback import IncompleteState, Repetition
+from disttrain_contract.state_source import StateSource
 from disttrain_operator.core.conditions import ConditionType, find
 from disttrain_operator.core.diagnosis import rollback
 from disttrain_operator.core.diagnosis.source import Source, SourceFault, SourceHistory, choose_source
@@ -110,7 +111,7 @@ def read_rules(job):
     number = job.status.incarnation
     pods = [replace(idle(index, number), uid=f"new-{index}", incarnation=number) for index in range(2)]
     membership = next(iter(get_assignments(job.plan(100 * number - 50, *pods)).values())).membership
-    assert not (membership.rejects_snapshot or membership.uses_plain_resume)
+    assert membership.source in (StateSource.NEWEST, StateSource.MEMORY)
     return membership.rules
 
 

@@ -9,6 +9,7 @@ import pytest
 
 from disttrain_contract.agent_protocol import AgentState, TransferAction, TransferResult, TransferState
 from disttrain_contract.failures import FailureClass
+from disttrain_contract.state_source import StateSource
 from disttrain_operator.core.actions import CreatePod, DeletePod, Plan
 from disttrain_operator.core.model import ClaimSpec, Pod, Recovery, Replacement, SnapshotUse, Status
 from disttrain_operator.manifests.status import from_wire, to_wire
@@ -100,7 +101,7 @@ def test_successors_copy_all_snapshots_before_old_pods_are_deleted() -> None:
     assert (job.status.members, job.status.replacement) == ((3, 2), None)
     decision = job.plan(6, *pods)
     assert list_deleted(decision) == ["uid-0", "uid-1"]
-    assert get_assignments(decision)["uid-3"].membership.expects_snapshot
+    assert get_assignments(decision)["uid-3"].membership.source is StateSource.MEMORY
 
 
 def test_successor_may_not_use_excluded_node() -> None:

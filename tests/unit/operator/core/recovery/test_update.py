@@ -12,6 +12,7 @@ from disttrain_contract.agent_protocol import AgentState, SourceVersion
 from disttrain_contract.env import RunConfig, SourceConfig
 from disttrain_contract.failures import FailureClass
 from disttrain_contract.messages import Finding, Instrumentation, RecoveryMode, Restore
+from disttrain_contract.state_source import StateSource
 from disttrain_operator.core.actions import DeletePod, Plan, RefreshMounts
 from disttrain_operator.core.conditions import ConditionType, WarningType
 from disttrain_operator.core.model import (
@@ -96,7 +97,7 @@ def test_update_of_a_running_job_is_a_planned_restart() -> None:
     # The source is shared, so no pod may replace it while the ranks of another one run.
     assert not list_memberships(job.plan(22, job.pods()[0], old[1]))
     first, _ = list_memberships(job.plan(23, *job.pods(source=SourceVersion(digest="old"))))
-    assert (first.revision.args, first.revision.is_pending, first.rejects_snapshot) == (("--second",), True, False)
+    assert (first.revision.args, first.revision.is_pending, first.source) == (("--second",), True, StateSource.NEWEST)
     assert job.status.source is None
     restored = {"restore": Restore(step=30, source="memory"), "revision": 1, "source": SourceVersion(digest="new")}
     job.plan(24, *job.pods(AgentState.RUNNING, step=30, **restored))
@@ -203,7 +204,7 @@ def test_update_that_fails_holds_and_gives_up_no_state(kind: FailureClass) -> No
         job.edit(f"attempt-{number}")
         job.plan(seconds, *job.pods())
         first, _ = list_memberships(job.plan(seconds + 1, *job.pods()))
-        assert not (first.rejects_snapshot or first.skips_restore or first.uses_plain_resume or first.rules.rollbacks)
+        assert first.source is StateSource.NEWEST and not first.rules.rollbacks
         job.crash(seconds + 40, kind)
         assert (job.status.state, job.status.hold.reason) == ("WaitingForFix", "UpdateFailed")
     job.plan(340 + 900, *job.pods())
@@ -220,7 +221,7 @@ def test_pod_that_is_lost_during_an_update_does_not_end_it() -> None:
     assert (job.status.hold, job.recovery.failure_class) == (None, FailureClass.NODE)
     new = replace(job.pods(has_snapshot=False)[1], uid="new", incarnation=3)
     members, _ = list_memberships(job.plan(40, job.pods()[0], new))
-    assert (members.revision.number, members.revision.is_pending, members.rejects_snapshot) == (1, True, False)
+    assert (members.revision.number, members.revision.is_pending, members.source) == (1, True, StateSource.NEWEST)
 
 
 def begin_update(job: UpdatedJob) -> UpdatedJob:
@@ -246,7 +247,7 @@ def test_update_gets_one_retry_after_an_error_that_may_pass(kind: FailureClass) 
     error = failed("RuntimeError: the resource is busy", kind, ago=30)
     job.plan(60, *job.pods(AgentState.FAILED, failure=error))
     first, _ = list_memberships(job.plan(200, *job.pods()))
-    assert first.revision.is_pending and not (first.rejects_snapshot or first.skips_restore)
+    assert first.revision.is_pending and first.source is StateSource.NEWEST
     job.plan(300, *job.pods(AgentState.FAILED, failure=error))
     assert (job.status.state, job.status.hold.reason) == ("WaitingForFix", "UpdateFailed")
 

@@ -9,9 +9,10 @@ import pytest
 
 from disttrain_contract.agent_protocol import AgentState
 from disttrain_contract.messages import Instrumentation, RecoveryMode
+from disttrain_contract.state_source import StateSource
 from disttrain_operator.core.actions import Plan
 from disttrain_operator.core.conditions import ConditionType
-from disttrain_operator.core.model import ClaimSpec, Pod, SnapshotUse
+from disttrain_operator.core.model import ClaimSpec, Pod, SnapshotUse, TorchrunFallback
 from support.snapshots import CommandJob, condition, failed, get_assignments, later, make_pod, make_report
 
 CLAIM = ClaimSpec(name="claim")
@@ -83,6 +84,50 @@ def test_old_standby_is_replaced_with_the_members() -> None:
     job.plan(20, pod(0, OLD))
     job.plan(30, pod(0, OLD), pod(1, NEW, 26), pod(2, OLD))
     assert (job.status.replacing, job.status.standby_failures) == (("0@0", "2@0"), None)
+
+
+VERSION_0_7 = 2
+CRASHED: dict[str, Any] = {"state": AgentState.FAILED, "failure": failed(rank=1)}
+GIVEN_UP = [
+    ({"snapshot_use": SnapshotUse.REJECTED}, StateSource.CHECKPOINT),
+    ({"torchrun_fallback": TorchrunFallback(incarnation=2, step=1, cause="bad")}, StateSource.UNPROTECTED),
+]
+
+
+def restart_pods_of_0_7(**status: Any) -> tuple[CommandJob, list[Pod]]:
+    """Return a job without a volume whose ranks have ended after a crash, with these changes to its status."""
+    job = CommandJob()
+    job.plan(20, pod(0, OLD, version=VERSION_0_7, **TRAINING), pod(1, OLD, version=VERSION_0_7, **CRASHED))
+    job.job = replace(job.job, status=replace(job.status, **status))
+    return job, [pod(index, OLD, version=VERSION_0_7, incarnation=2, has_snapshot=True) for index in range(2)]
+
+
+def test_pods_of_0_7_keep_their_snapshot_in_an_ordinary_restart() -> None:
+    job, pods = restart_pods_of_0_7()
+    assert starts_ranks(job.plan(30, *pods)) and job.status.replacing == ()
+
+
+@pytest.mark.parametrize(("status", "source"), GIVEN_UP)
+def test_pods_of_0_7_are_replaced_before_another_source(status: Any, source: StateSource) -> None:
+    job, pods = restart_pods_of_0_7(**status)
+    decision = job.plan(30, *pods)
+    assert not decision.actions and job.status.replacing == ("0@0", "1@0")
+    assert decision.events[0].reason == "VersionChanged"
+    assignments = get_assignments(job.plan(40, pod(0, NEW, 31), pod(1, NEW, 31))).values()
+    assert [each.membership.source for each in assignments] == [source] * 2 and job.status.recoveries == 1
+
+
+def test_pods_of_0_7_that_have_started_from_another_source_stay() -> None:
+    job, _ = restart_pods_of_0_7(snapshot_use=SnapshotUse.REJECTED)
+    job.plan(30, *(pod(index, OLD, version=VERSION_0_7, incarnation=2, **TRAINING) for index in range(2)))
+    assert (job.status.state, job.status.replacing) == ("Running", ())
+
+
+def test_replacements_end_if_new_pods_are_too_old_as_well() -> None:
+    job, pods = restart_pods_of_0_7(snapshot_use=SnapshotUse.REJECTED)
+    job.plan(30, *pods)
+    decision = job.plan(40, *(pod(index, OLD, 31, version=VERSION_0_7) for index in range(2)))
+    assert (job.status.state, job.status.replacing, starts_ranks(decision)) == ("UnequalWorkers", (), False)
 
 
 def grow(build: Build, **spec: Any) -> tuple[CommandJob, Plan]:
