@@ -60,6 +60,7 @@ BENCHMARKS = {
     "corruption": Benchmark("checkpoint.corruption", "Rejection of 100,000 damaged checkpoints"),
     "optimizers": Benchmark("optimizers", "Exact copies of several hundred optimizers"),
     "detection": Benchmark("detection", "Wrong recoveries that RecoveryExact misses, and its false alarms"),
+    "gpu": Benchmark("gpu", "The rate of a snapshot's copy from a GPU, or its bytes on the simulated one"),
     "device-waits": Benchmark("scripts.device_waits", "Added waits for the simulated GPU"),
     "splits": Benchmark("splits", "Weights of 200 generated tasks under every parallel plan, against a plain loop"),
     "scale": Benchmark("scale", "1,000 jobs, against JobSet (needs the tools of `make cluster-up`)"),

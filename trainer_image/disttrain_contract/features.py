@@ -177,7 +177,8 @@ class Feature(str, Enum):
     )  # fmt: skip
     BACKGROUND_SNAPSHOTS = (
         "background-snapshots", "copying snapshots in the background",
-        "Copies a large state during the next step. Calls that free its memory or capture a CUDA graph wait for that.",
+        "Copies a large state during the next step, and from a GPU into registered memory. Calls that free its memory "
+        "or capture a CUDA graph wait for that.",
         "Training waits for each snapshot, so snapshots are rarer and a failure repeats more steps",
         Switch.ENTRY,
     )  # fmt: skip

@@ -24,7 +24,8 @@ from disttrain_runtime.serialization.tensor_file import DTYPE_NAMES
 
 Name = tuple[str, str]
 """The top-level key under which a tensor is, and its name there."""
-_ALIGNMENT = 64
+ALIGNMENT = 64
+"""Each tensor starts at a multiple of this many bytes."""
 _USUAL_DEPTH = 7
 
 
@@ -195,7 +196,7 @@ class PackedState:
         flat = self._state = state if isinstance(state, FlatState) else FlatState(state)
         references = references or {}
         own = {name: tensor for name, tensor in flat.tensors.items() if name not in references}
-        sizes = [size + -size % _ALIGNMENT for size in map(attrgetter("nbytes"), own.values())]
+        sizes = [size + -size % ALIGNMENT for size in map(attrgetter("nbytes"), own.values())]
         *offsets, self.tensor_bytes = accumulate(sizes, initial=0)
         self.tensors = list(zip(offsets, own.values(), strict=True))
         places = [*offsets, *map(json.encoder.encode_basestring_ascii, references.values())]

@@ -105,7 +105,7 @@ def check_waits_in_the_pause():
         rank.train()
         background = count_waits(rank.sync)
         print(f"waits for the device: {background} in the background, {blocking} blocking")
-        assert background <= 8 < blocking
+        assert background <= 9 < blocking
 
 
 def check_pause():

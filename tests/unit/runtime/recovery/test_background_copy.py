@@ -93,7 +93,7 @@ def test_memory_that_moves_is_not_held() -> None:
         (deferred.DeferredState, "_hash"),
         (CheckedState, "_start_checksums"),
         (deferred.DeferredState, "use_own_stream"),
-        (StateFile, "write_tensors"),
+        (StateFile, "start_write"),
         (StateFile, "read_bytes"),
     ],
     ids=lambda place: place[1],

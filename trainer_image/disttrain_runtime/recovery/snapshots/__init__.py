@@ -10,4 +10,5 @@ is the next snapshot, or the checkpoint of a stop. The only exception is a job w
 - `writer`: the order of the writes, which keeps this rule.
 - `placement`: which rank holds which part, and how a new group gets its missing parts.
 - `pod`, `state_file`, `saved`: the agent's files.
+- `allocation`, `pinned_file`: provide their pages, and let a GPU write to them directly.
 """

@@ -9,9 +9,9 @@ import math
 import os
 import threading
 import time
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Iterator, Mapping
 from concurrent.futures import CancelledError
-from contextlib import ExitStack
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from typing import Any
 
@@ -42,6 +42,21 @@ _FREE = Patch("torch:UntypedStorage.resize_", feature=Feature.BACKGROUND_SNAPSHO
 _RELEASE = Patch("torch.cuda:empty_cache", feature=Feature.BACKGROUND_SNAPSHOTS, scope=Scope.BLOCK)
 _CAPTURE_ANY = Patch("torch.accelerator:Graph.capture_begin", feature=Feature.BACKGROUND_SNAPSHOTS, scope=Scope.BLOCK)
 _CAPTURE = Patch("torch.cuda:CUDAGraph.capture_begin", feature=Feature.BACKGROUND_SNAPSHOTS, scope=Scope.BLOCK)
+
+
+@contextmanager
+def call_before_capture(wait: Callable[[], None]) -> Iterator[None]:
+    """Call a function before each capture of a CUDA graph in the block. Calls of other threads would break it."""
+
+    def begin_capture(begin: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        wait()
+        return begin(*args, **kwargs)
+
+    with ExitStack() as stack:
+        stack.enter_context(_CAPTURE.apply(begin_capture))
+        if hasattr(torch.accelerator, "Graph"):
+            stack.enter_context(_CAPTURE_ANY.apply(begin_capture))
+        yield
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -84,6 +99,10 @@ class BackgroundCopy:
         self._pid = os.getpid()
         self._released, self._ended, self._may_check = threading.Event(), threading.Event(), threading.Event()
         self._may_check.set()
+        self._launched = threading.Event()
+        self._events: Mapping[torch.device, Any] = {}
+        self._stream_waits: list[tuple[Any, Any]] = []
+        """The events before and after each wait of a stream."""
         self._num_chunks = self._num_updates = 0
         self._is_cancelled = False
         self._outcome: CopyOutcome | None = None
@@ -94,9 +113,7 @@ class BackgroundCopy:
             stack.enter_context(_FREE.apply(self._resize_storage))
             if device.type == "cuda":
                 stack.enter_context(_RELEASE.apply(self._empty_cache))
-                stack.enter_context(_CAPTURE.apply(self._begin_capture))
-                if hasattr(torch.accelerator, "Graph"):
-                    stack.enter_context(_CAPTURE_ANY.apply(self._begin_capture))
+                stack.enter_context(call_before_capture(self._wait_for_end))
             self._thread = BackgroundTransfer([lambda: self._run(write)])
             self._exit = stack.pop_all()
 
@@ -107,11 +124,18 @@ class BackgroundCopy:
             self._outcome = write(self)
         finally:
             self._released.set()
+            self._launched.set()
             self._ended.set()
 
+    def release_after(self, events: Mapping[torch.device, Any]) -> None:
+        """Let the optimizer launch its kernels, which then wait on each GPU for its event."""
+        self._events = events
+        self._launched.set()
+
     def release(self) -> None:
-        """Let the optimizer go on."""
+        """Let any code change or free the live tensors."""
         self._released.set()
+        self._launched.set()
 
     def note_chunk(self) -> None:
         """Record progress. After `release`, leave the memory bandwidth to an update that is running.
@@ -128,7 +152,11 @@ class BackgroundCopy:
     # Training
 
     def _begin_update(self, _: object) -> None:
-        self.wait_for_release()
+        self._wait(self._launched)
+        if self._released.is_set() or not self._events or os.getpid() != self._pid:
+            self.wait_for_release()
+        else:
+            self._stream_waits += [_let_stream_wait(gpu, event) for gpu, event in self._events.items()]
         self._num_updates += 1
         if self._num_updates <= _MAX_PAUSED_UPDATES:
             self._may_check.clear()
@@ -149,11 +177,9 @@ class BackgroundCopy:
             self._thread.join()  # Its references last until then.
         empty_cache()
 
-    def _begin_capture(self, begin: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
-        """Wait for the end of the thread, because its calls would break the capture."""
+    def _wait_for_end(self) -> None:
         self._wait(self._ended)
         self._thread.join()
-        return begin(*args, **kwargs)
 
     def wait_for_release(self) -> None:
         """Wait until the live tensors may change. Raises the error with which the thread has ended, if any."""
@@ -194,6 +220,8 @@ class BackgroundCopy:
         with self._exit:
             self._wait(self._ended)
             self._thread.finish()
+        # The copy has ended, so a stream that has not passed its wait yet has lost no time in it.
+        self.waited_seconds += sum(start.elapsed_time(end) for start, end in self._stream_waits if end.query()) / 1000
         assert self._outcome is not None
         return self._outcome
 
@@ -206,3 +234,13 @@ class BackgroundCopy:
             self._wait(self._ended, timeout)
             self._is_cancelled = True
             self._wait(self._ended, timeout)
+
+
+def _let_stream_wait(gpu: torch.device, event: Any) -> tuple[Any, Any]:
+    """Hold back the further kernels of a GPU's current stream, and return two events that measure for how long."""
+    stream = torch.cuda.current_stream(gpu)
+    start, end = (torch.cuda.Event(enable_timing=True) for _ in range(2))  # type: ignore[no-untyped-call]
+    start.record(stream)
+    stream.wait_event(event)
+    end.record(stream)
+    return start, end

@@ -8,10 +8,11 @@ Version counters would miss writes through `.data` and NumPy, and samples would 
 
 from __future__ import annotations
 
+import errno
 import math
 from collections import defaultdict
 from collections.abc import Callable, Collection, Hashable, Iterable, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field
 from functools import cache
 from typing import Any
@@ -66,12 +67,16 @@ class TensorSelector:
         self._excluded.clear()
 
 
-def find_blocker(state: FlatState, unread: Collection[Name], device: torch.device) -> Blocker:
+def find_blocker(state: FlatState, unread: Collection[Name]) -> Blocker:
     """Return why training must wait for the copy, given the tensors that need not be copied at the sync point."""
     if sum(tensor.nbytes for name, tensor in state.tensors.items() if name not in unread) > MAX_IMMEDIATE_BYTES:
         return Blocker.EARLY_CHANGES
-    is_full = device.type == "cuda" and torch.cuda.mem_get_info(device)[0] < DEVICE_RESERVE_BYTES
+    is_full = any(torch.cuda.mem_get_info(gpu)[0] < DEVICE_RESERVE_BYTES for gpu in _list_gpus(state))
     return Blocker.DEVICE_MEMORY if is_full else Blocker.NONE
+
+
+def _list_gpus(state: FlatState) -> set[torch.device]:
+    return {tensor.device for tensor in state.tensors.values() if tensor.is_cuda}
 
 
 @dataclass(slots=True, eq=False)
@@ -106,6 +111,9 @@ class DeferredState:
     ) -> None:
         self._state = state
         self._device = device
+        self._gpus = _list_gpus(state)
+        self._writes: list[tuple[Any, ...]] = []
+        """The arguments of `_finish_write` for each `write`."""
         self._guarded: dict[Hashable, _Guarded] = {}
         self._reads: dict[Name, DeferredRead] = {}
         self.rejected: list[Tensor] = []
@@ -133,7 +141,7 @@ class DeferredState:
         return {(each.tensor.data_ptr(), each.tensor.nbytes): each.read for each in later}
 
     def list_storages(self) -> list[torch.UntypedStorage]:
-        """Return the memory that must not be freed until the last `write` has returned."""
+        """Return the memory that must not be freed until `finish_writes` has returned."""
         return [tensor.untyped_storage() for tensor in self._state.tensors.values() if tensor.nbytes > SMALL_BYTES]
 
     # The background thread, while the optimizer must wait
@@ -141,11 +149,12 @@ class DeferredState:
     @contextmanager
     def use_own_stream(self) -> Iterator[None]:
         """Keep the copies inside the block from waiting for the kernels of the next step."""
-        if self._device.type != "cuda":
-            yield
-            return
-        torch.cuda.set_device(self._device)
-        with torch.cuda.stream(_create_stream(self._device)):
+        if self._device.type == "cuda":
+            torch.cuda.set_device(self._device)
+        with ExitStack() as stack:
+            for stream in map(_create_stream, self._gpus):
+                stack.enter_context(torch.cuda.stream(stream))
+                stack.callback(stream.synchronize)  # An unfinished write must not reach the file during the next one.
             yield
 
     def fetch(self) -> None:
@@ -154,7 +163,7 @@ class DeferredState:
         self._state.tensors.update(zip(names, copy.read(), strict=True))
 
     def write(self, file: StateFile, packed: PackedState, on_chunk: Callable[[], None]) -> None:
-        """Do as `StateFile.write_tensors`. The copies from a GPU are checked at once, and the others in `check`."""
+        """Do as `StateFile.start_write`. Afterward, only the streams of the GPUs still read live tensors."""
         places = {offset: self._guarded.get(_identify(tensor)) for offset, tensor in packed.tensors if tensor.numel()}
         summaries: defaultdict[int, list[Tensor]] = defaultdict(list)
 
@@ -165,9 +174,33 @@ class DeferredState:
             summaries[offset].append(compress_part(staged))
             return staged
 
-        file.write_tensors(packed, on_chunk, stage)
-        fetched = HostCopy([torch.cat(pieces) for pieces in summaries.values()]).read()
-        digests = dict(zip(summaries, map(hash_bytes, fetched), strict=True))
+        finish = file.start_write(packed, on_chunk, stage)
+        self._writes.append((file, finish, places, summaries))
+
+    def record_events(self) -> dict[torch.device, Any]:
+        """Return an event for each GPU, after which the writes so far no longer read its tensors."""
+        return {gpu: _create_stream(gpu).record_event() for gpu in self._gpus}
+
+    def finish_writes(self) -> None:
+        """Wait for the copies from the GPUs, and check them. The others are checked in `check`.
+
+        Raises:
+            OSError: A direct copy has not reached its file.
+        """
+        for write in self._writes:
+            self._finish_write(*write)
+
+    def _finish_write(
+        self,
+        file: StateFile,
+        finish: Callable[[], bool],
+        places: Mapping[int, _Guarded | None],
+        summaries: Mapping[int, list[Tensor]],
+    ) -> None:
+        fetched = HostCopy([torch.cat(pieces) for pieces in summaries.values()])
+        if not finish():
+            raise OSError(errno.EIO, "a direct copy from the GPU has not reached the file of a snapshot")
+        digests = dict(zip(summaries, map(hash_bytes, fetched.read()), strict=True))
         for offset, guarded in places.items():
             if guarded is not None and guarded.tensor.is_cpu:
                 guarded.copies.append((file, offset))

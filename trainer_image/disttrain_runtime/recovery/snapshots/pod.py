@@ -89,7 +89,7 @@ class PodMemory:
         self._store = store
         self._paths = paths
         own = paths[local_rank * FILES_PER_RANK :][:FILES_PER_RANK]
-        self._files = [StateFile(path) for path in own[:PART_FILES_PER_RANK]]
+        self._files = [StateFile(path, can_pin=True) for path in own[:PART_FILES_PER_RANK]]
         self._slots: dict[int, list[StateFile]] = {}
         """The files that are in use for each part."""
         self.history_path = own[-1] if own else os.devnull
@@ -267,6 +267,11 @@ class PodMemory:
         return self._transfer is None
 
     # Files
+
+    @property
+    def pinned_bytes(self) -> int:
+        """How much of the files this process keeps mapped for its GPUs."""
+        return sum(file.pinned.nbytes for file in self._files if file.pinned is not None)
 
     def _is_current(self, file: StateFile) -> bool:
         return (label := file.label) is not None and label.version == self.version

@@ -49,6 +49,7 @@ from disttrain_runtime.rank.runtime import RankRuntime
 from disttrain_runtime.recovery.client import Capture, SessionClient, TrainingCall
 from disttrain_runtime.recovery.comparison import start_comparison
 from disttrain_runtime.recovery.save import TakenSnapshot
+from disttrain_runtime.recovery.snapshots.allocation import Allocation
 from disttrain_runtime.recovery.snapshots.background import BackgroundCopy, CopyOutcome, DeferredCheck
 from disttrain_runtime.recovery.snapshots.budget import RankMemory, describe_shortage, format_quantity
 from disttrain_runtime.recovery.snapshots.deferred import DeferredState, TensorSelector, find_blocker
@@ -81,7 +82,6 @@ from disttrain_runtime.serialization.parts import identify_view
 from disttrain_runtime.system.lookups import allow_changes
 from disttrain_runtime.system.memory import find_memory_cgroup, read_memory_limits
 from disttrain_runtime.system.patching import Feature
-from disttrain_runtime.system.priority import lower_thread_priority
 from disttrain_runtime.system.procfs import read_resident_memory
 
 logger = logging.getLogger(__name__)
@@ -197,8 +197,8 @@ class Snapshots:
         """The time up to which training has been added to the history."""
         self._taken_at = -math.inf
         """The time at which the present interval began."""
-        self._allocation: BackgroundTransfer | None = None
-        """The thread that allocates the pages of the files."""
+        self._allocation: Allocation | None = None
+        """The threads that prepare the pages of the files."""
         self._transfer: BackgroundTransfer | None = None
         """The transfer to the buddies, until its duration has been recorded."""
         self._total_bytes = 0
@@ -597,7 +597,7 @@ class Snapshots:
     def _defer_tensors(self, captured: _Captured) -> tuple[DeferredState, Blocker]:
         """Prepare the tensors for the thread. Return them, and the reason why this rank must wait for it, if any."""
         device = self._call.device
-        blocker = find_blocker(captured.state, {*captured.stable, *captured.omitted}, device)
+        blocker = find_blocker(captured.state, {*captured.stable, *captured.omitted})
         if blocker is Blocker.NONE:
             with _log_copy_errors():
                 return DeferredState(captured.state, captured.stable, captured.omitted, device), Blocker.NONE
@@ -666,6 +666,8 @@ class Snapshots:
         """Write the live tensors to the files, let the optimizer go on, and then check the written bytes."""
         copy.note_chunk()  # This raises if the copy was abandoned while the ranks made the plan.
         self._writer.copy(plan, partial(state.write, on_chunk=copy.note_chunk))
+        copy.release_after(state.record_events())
+        state.finish_writes()
         copy.release()
         state.check(copy.note_chunk)
 
@@ -699,6 +701,8 @@ class Snapshots:
 
     def abandon_copy(self) -> None:
         """Let a copy end after an error in the training call, so that no thread reads the state afterward."""
+        if self._allocation is not None:
+            self._allocation.stop_pinning()
         if (copy := self._copy) is not None:
             self._copy = None
             copy.abandon(_ABANDON_SECONDS)
@@ -778,9 +782,7 @@ class Snapshots:
         return self._writer.commit(plan, on_chunk, is_blocking=is_blocking)
 
     def _start_allocation(self, plan: WritePlan) -> None:
-        self._allocation = BackgroundTransfer(
-            [partial(_allocate, file, size) for file, size in plan.list_allocations()]
-        )
+        self._allocation = Allocation(plan, self._group.rank)
 
     def _wait_for_allocation(self) -> None:
         if self._allocation is not None:
@@ -861,8 +863,9 @@ class Snapshots:
             problem: Any other reason why it cannot take a snapshot.
         """
         resident = read_resident_memory(os.getpid())
-        # The kernel's peak includes the parts that the process has loaded.
-        resident = replace(resident, peak=resident.peak - self._memory.loaded_bytes)
+        # The kernel's peak includes the parts that the process has loaded, and its total those that it keeps mapped.
+        unmapped = max(0, self._memory.loaded_bytes - self._memory.pinned_bytes)
+        resident = replace(resident, peak=resident.peak - unmapped)
         peak = resident.exclude_released_files(self._runtime.heartbeat.read_anonymous_peak()).peak
         step_bytes = peak - resident.total  # Activations and gradients are freed between two steps.
         buffer_bytes = min(wanted - optional, TRANSFER_BYTES)
@@ -952,12 +955,6 @@ class Snapshots:
         """Free the memory unless it has the snapshot of a later call. No rank may still read or write it."""
         if not self.has_other_call:
             self._memory.clear()
-
-
-def _allocate(file: StateFile, size: int) -> None:
-    """Get the pages of a file. The kernel clears them with this thread's CPU time, which training may need."""
-    lower_thread_priority()
-    file.allocate(size)
 
 
 def _count_generations(shortage: str) -> int:

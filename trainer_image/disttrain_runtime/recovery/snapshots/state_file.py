@@ -1,8 +1,8 @@
 """`StateFile`: a file with packed state, such as one part of a snapshot, which is reused for each new generation.
 
 The file starts with a label, which is erased before the contents change and written after them. A process that is
-killed in between therefore leaves an empty file, and never a mixture of two steps. The file is written with system
-calls, which avoid the page faults of a new mapping.
+killed in between therefore leaves an empty file, and never a mixture of two steps. The CPU writes with system
+calls, which avoid the page faults of a new mapping. A GPU writes directly, through a `PinnedFile`.
 """
 
 from __future__ import annotations
@@ -28,9 +28,10 @@ from disttrain_runtime.checkpoint.sharing import CheckpointFile, LazyPart
 from disttrain_runtime.checkpoint.tensor_source import TensorSource
 from disttrain_runtime.distributed.group import Group
 from disttrain_runtime.distributed.state_transfer import CHUNK, MAX_IN_FLIGHT, recv_chunks, send_chunks
+from disttrain_runtime.recovery.snapshots.pinned_file import DirectWrite, PinnedFile
 from disttrain_runtime.serialization.digests import SMALL_BYTES
 from disttrain_runtime.serialization.host_copy import HostCopy
-from disttrain_runtime.serialization.packed import Name, PackedState
+from disttrain_runtime.serialization.packed import ALIGNMENT, Name, PackedState
 from disttrain_runtime.serialization.parts import split_into_chunks
 from disttrain_runtime.serialization.structure import unflatten_state
 from disttrain_runtime.serialization.tensor_file import DTYPES_BY_NAME
@@ -40,7 +41,7 @@ from disttrain_runtime.system.buffers import borrow_bytes, view_bytes
 TRANSFER_BYTES = 3 * MAX_IN_FLIGHT * CHUNK
 """By how much a send and a receive together raise the resident memory of a process."""
 _FETCH_BYTES = 32 * 1024 * 1024
-"""How much is copied from a GPU into pinned memory for each wait."""
+"""How much a plain copy takes from a GPU for each wait."""
 _JOINED_BYTES = 256 * 1024
 Stage = Callable[[int, Tensor], Tensor]
 """Gets the offset of a tensor above `SMALL_BYTES` and its next chunk, and returns the values to write."""
@@ -60,13 +61,21 @@ class Region(NamedTuple):
 
 
 class StateFile:
-    """The memory for one part. It lives as long as the file at `path` does, or else as long as this object."""
+    """The memory for one part. It lives as long as the file at `path` does, or else as long as this object.
+
+    Attributes:
+        pinned: The pages to which a GPU writes directly. It is None without `can_pin`, which suits a file that is
+            written often, and whose pages only `release` frees while this process lives.
+    """
 
     _views: ClassVar[list[weakref.ref[memoryview]]] = []
 
-    def __init__(self, path: str | os.PathLike[str] | None = None, flags: int = os.O_RDWR) -> None:
+    def __init__(
+        self, path: str | os.PathLike[str] | None = None, flags: int = os.O_RDWR, *, can_pin: bool = False
+    ) -> None:
         self._fd = os.open(path, flags, 0o666) if path else syscalls.memfd_create("disttrain-shard")
         weakref.finalize(self, os.close, self._fd)
+        self.pinned = PinnedFile(self._fd) if can_pin else None
 
     def fileno(self) -> int:
         """Return the file's descriptor."""
@@ -98,15 +107,36 @@ class StateFile:
         self.write_tensors(packed, on_chunk)
         self.complete(packed, label or Label())
 
-    def write_tensors(self, packed: PackedState, on_chunk: Callable[[], None], stage: Stage | None = None) -> None:
+    def write_tensors(self, packed: PackedState, on_chunk: Callable[[], None]) -> None:
         """Erase the label, and write the tensors. The file is empty for all readers until `complete`."""
+        if not self.start_write(packed, on_chunk)():
+            self.start_write(packed, on_chunk)()  # Only a direct write can fail, and it is not tried again.
+
+    def start_write(
+        self, packed: PackedState, on_chunk: Callable[[], None], stage: Stage | None = None
+    ) -> Callable[[], bool]:
+        """Do as `write_tensors`, but leave the direct copies from a GPU running on the current streams.
+
+        Returns:
+            A function that waits for them on the same streams, and returns whether the file has their bytes.
+        """
         self.label = None
+        direct = self._prepare_direct_write(packed, on_chunk)
         for batch in _batch_chunks(packed, stage):
+            if direct is not None:
+                for offset in [offset for offset, chunk in batch.items() if chunk.is_cuda]:
+                    direct.add(offset, batch.pop(offset))
             chunks = HostCopy(list(batch.values())).read()
             for offset, data in _join_small(zip(batch, borrow_bytes(chunks), strict=True)):
                 self._write_bytes(data, offset)
             del chunks  # The next batch can use their pinned memory.
             on_chunk()
+        return direct.finish if direct is not None else lambda: True
+
+    def _prepare_direct_write(self, packed: PackedState, on_chunk: Callable[[], None]) -> DirectWrite | None:
+        if self.pinned is None or (gpu := PinnedFile.find_gpu(packed)) is None:
+            return None
+        return DirectWrite(self.pinned) if self.pinned.pin(packed.tensor_bytes, gpu, on_chunk) else None
 
     def complete(self, packed: PackedState, label: Label) -> None:
         """Write the index of the tensors from `write_tensors`, and the label, which gets the sizes of `packed`."""
@@ -217,6 +247,8 @@ class StateFile:
 
     def release(self) -> None:
         """Empty the file and return its memory. Truncating it instead would crash a reader of old views."""
+        if self.pinned is not None:
+            self.pinned.unpin()
         if self.allocated_bytes:
             self.label = None
             with mmap.mmap(self._fd, 0) as memory:
@@ -258,7 +290,9 @@ def _join_small(pieces: Iterable[tuple[int, memoryview]]) -> Iterator[tuple[int,
     start = end = 0
     joined: list[bytes | memoryview] = []
     for offset, data in pieces:
-        if joined and (data.nbytes > SMALL_BYTES or end - start > _JOINED_BYTES):
+        # A gap may be a tensor that a GPU writes directly.
+        is_neighbor = offset <= end + -end % ALIGNMENT
+        if joined and (data.nbytes > SMALL_BYTES or end - start > _JOINED_BYTES or not is_neighbor):
             yield start, memoryview(b"".join(joined))
             joined = []
         if data.nbytes > SMALL_BYTES:

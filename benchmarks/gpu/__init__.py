@@ -1,0 +1,1 @@
+"""The cost of a snapshot's copy from a GPU."""

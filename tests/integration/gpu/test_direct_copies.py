@@ -1,0 +1,27 @@
+"""A GPU writes its snapshots into the agent's memory directly, and a plain copy takes over if that fails."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+
+import pytest
+
+from support.gpu.jobs import PROGRAMS, USES_REAL_GPUS, build_gpu_environment
+from support.harness.local_run import build_environment
+
+pytestmark = pytest.mark.torch
+
+
+def test_direct_copies(tmp_path):
+    checks = [
+        "file_has_the_state",
+        "early_writers",
+        "stream_waits_instead_of_the_host",
+        "second_generation_is_registered_in_advance",
+        "capture_ends_the_registration",
+    ]
+    if not USES_REAL_GPUS:
+        checks += ["host_copies_only_samples", "plain_copy_takes_over", "failed_background_copy_is_discarded"]
+    env = build_environment(build_gpu_environment(1 if USES_REAL_GPUS else 2))
+    subprocess.run([sys.executable, PROGRAMS / "direct_copies.py", *checks], env=env, cwd=tmp_path, check=True)
