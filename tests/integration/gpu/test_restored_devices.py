@@ -8,7 +8,7 @@ import sys
 import pytest
 
 from support.gpu.jobs import PROGRAMS, USES_REAL_GPUS, build_gpu_environment, list_restored_snapshots, parse_results
-from support.harness.local_run import build_environment
+from support.harness.local_run import build_environment, find_condition
 
 pytestmark = pytest.mark.torch
 
@@ -35,3 +35,11 @@ def test_rank_on_other_gpus_recovers_exactly(gpus, layout):
     run = gpus.run("two_gpus", f"{layout} kill:0:28", snapshot_steps=5, **ONE_RANK)
     assert list_restored_snapshots(run.log) == [25]
     assert parse_results(run.log) == parse_results(gpus.run_undisturbed("two_gpus", layout, **ONE_RANK))
+
+
+@pytest.mark.more
+def test_dropout_of_cudnn_does_not_send_a_job_back(gpus):
+    run = gpus.run("two_gpus", "rnn kill:0:29", snapshot_steps=5, **ONE_RANK)
+    assert set(list_restored_snapshots(run.log)) == {25}
+    assert run.status["recovery"]["last"]["restoredStep"] == 25
+    assert "cuDNN's dropout" in find_condition(run.job, "RecoveryExact")["message"]

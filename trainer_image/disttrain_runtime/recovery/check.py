@@ -45,6 +45,7 @@ from disttrain_runtime.recovery.weights import start_weight_digest
 from disttrain_runtime.serialization.digests import digest_state
 from disttrain_runtime.system.lookups import allow_changes, reuse_lookups
 from disttrain_runtime.torch_compat.ddp import has_hook_state, has_skipped_reduction
+from disttrain_runtime.torch_compat.devices import has_cudnn_dropout
 
 MAX_TIME_FRACTION = 0.004
 """The fraction of the time that periodic reviews may take in a job without snapshots."""
@@ -151,6 +152,10 @@ class Reviewer:
             self._intact_step = self._compared_step = step
             self.detector.check_values(client)
             self.detector.allow_values()
+            # A task seeds the generators in each step, and so cuDNN's too.
+            if not self._call.is_task and any(map(has_cudnn_dropout, self._state.list_models())):
+                lost = "the random state of cuDNN's dropout in the recurrent layers"
+                self._runtime.checks.add_not_restored(lost, kind=Deviation.RANDOM)
         if self._call.is_task:  # A script may still change its weights before its first step.
             self.begin_step(client)
         damaged_step = self._runtime.config.identity.damaged_step

@@ -231,6 +231,10 @@ class CheckedState:
         if LOCAL_STEPS_STATE in roots.objects and world_size > 1:
             self.has_local_steps, self.are_replicas_equal, self.are_optimizers_equal = True, False, False
 
+    def list_models(self) -> list[torch.nn.Module]:
+        """Return the client's models, after `track`."""
+        return list(self._roots.models.values())
+
     def list_optimizers(self) -> Sequence[torch.optim.Optimizer]:
         """Return the client's optimizers, after `track`."""
         return self._roots.get_optimizers()
