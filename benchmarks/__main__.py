@@ -44,6 +44,7 @@ BENCHMARKS = {
     "input-wait": Benchmark("input_wait", "Wrong and missing warnings about slow data loading"),
     "data-position": Benchmark("data_position", "Loaded batches of a recovery late in an epoch"),
     "snapshots": Benchmark("snapshots", "Step time and size of snapshots"),
+    "python-state": Benchmark("snapshots.python_state", "A snapshot of a million small dicts, against pickle"),
     "protect": Benchmark("protect", "Recovery of four libraries with `protect`, and its cost for a step"),
     "torn-snapshots": Benchmark("snapshots.torn", "Snapshots that a write during their copy has made wrong"),
     "stale-snapshots": Benchmark("snapshots.stale", "Snapshots that an outdated plan has made wrong"),

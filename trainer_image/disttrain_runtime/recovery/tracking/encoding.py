@@ -44,6 +44,7 @@ from disttrain_runtime.recovery.tracking.classes import (
     read_attributes,
     write_attributes,
 )
+from disttrain_runtime.recovery.tracking.columns import ColumnDecoder, ColumnEncoder, NotPlainError
 from disttrain_runtime.recovery.tracking.credentials import decrypt_credentials, encrypt_credentials
 from disttrain_runtime.recovery.tracking.graph import MISSING, ObjectGraph, is_inside, is_script_function
 from disttrain_runtime.recovery.tracking.kinds import (
@@ -159,6 +160,8 @@ class Encoder:
         self.is_omitted: Callable[[Any], bool] | None = None
         self._labels: dict[int, tuple[str, object]] = {}
         """The label of each new object. The reference keeps its ID from being used again."""
+        self._columns: dict[str, ColumnEncoder] = {}
+        """The encoders of the values that have long lists, by the names of those values."""
 
     def list_new_ids(self, cls: type) -> set[int]:
         """Return the IDs of the instances of a class that were encoded with their contents."""
@@ -178,6 +181,7 @@ class Encoder:
             self._result.text = json.dumps(encrypt_credentials(self._encode(value), name))
         except (EncodingError, RecursionError) as error:
             self._labels = dict(islice(self._labels.items(), self._first_label))
+            self._columns.pop(name, None)
             raise (error if isinstance(error, EncodingError) else EncodingError(value)) from None
         return self._result
 
@@ -212,6 +216,9 @@ class Encoder:
     def _encode_unnamed(self, value: Any, kind: Kind) -> list[Any]:
         if id(value) in self._labels:
             return ["label", self._labels[id(value)][0]]
+        for owner, columns in self._columns.items():
+            if (number := columns.numbers.get(id(value))) is not None:
+                return ["item", owner, number]
         name = self._live.get(id(value))
         if name is not None and kind not in _COPIED_KINDS:
             return ["live", name]
@@ -338,7 +345,26 @@ class Encoder:
         if are_keys:  # `id(parameter)` is a common key, and differs in another process.
             paths = self._graph.paths
             return [["id", paths[key]] if type(key) is int and key in paths else self._encode(key) for key in items]
-        return items if is_flat else [self._encode(item) for item in items]
+        if is_flat:
+            return items
+        # A string among the values of a dict needs its key, which may show that it is a credential.
+        if len(items) > _MAX_ITEMS and str not in set(map(type, items)) and (node := self._encode_columns(items)):
+            return [["columns", node]]
+        return [self._encode(item) for item in items]
+
+    def _encode_columns(self, items: list[Any]) -> list[Any] | None:
+        columns = self._columns.setdefault(self._name, ColumnEncoder())
+        known = [self._graph.paths, self._labels, self._live, *(each.numbers for each in self._columns.values())]
+        return columns.encode(items, self._encode_without_contents, known)
+
+    def _encode_without_contents(self, value: Any) -> Any:
+        """Encode an immutable value, or an object that has a name already. Raises NotPlainError for any other."""
+        kind, key = classify(value), id(value)
+        has_path = key in self._graph.paths and self._owner is None
+        is_new = key not in self._labels and not any(key in each.numbers for each in self._columns.values())
+        if kind is Kind.TUPLE or (kind is not Kind.VALUE and is_new and not has_path):
+            raise NotPlainError
+        return self._encode(value)
 
 
 class Addresses:
@@ -577,6 +603,7 @@ class Decoder:
         self._graph = graph
         self._device = device
         self._labeled: dict[str, Any] = {}
+        self._columns: dict[str, ColumnDecoder] = {}
 
     def _build_decoders(self) -> dict[str, Callable[..., Any]]:
         graph = self._graph
@@ -588,6 +615,7 @@ class Decoder:
             "alias": self._decode_alias,
             "array alias": lambda view: self._decode(view).numpy(),
             "label": self._labeled.__getitem__,
+            "item": lambda name, number: self._columns[name].objects[number],
             "class": self._find_class,
             "enum": lambda name, member: self._find_class(name).__members__[member],
             "number": lambda dtype, data: sys.modules["numpy"].frombuffer(bytes.fromhex(data), dtype)[0],
@@ -626,6 +654,7 @@ class Decoder:
         self._name = name
         self._tensors = encoded.tensors
         self._num_labels = 0
+        self._columns[name] = ColumnDecoder()
         self.has_outputs = False
         self._decoders = self._build_decoders()
         try:
@@ -653,6 +682,8 @@ class Decoder:
     def _decode_items(self, items: Any) -> Any:
         if isinstance(items, dict):
             return dict(zip(self._decode_items(items["keys"]), self._decode_items(items["values"]), strict=True))
+        if len(items) == 1 and isinstance(items[0], list) and items[0][0] == "columns":
+            return self._columns[self._name].decode(items[0][1], self._decode)
         return [self._decode(item) for item in items]
 
     def _decode_new(self, tag: str, *fields: Any) -> Any:
