@@ -446,7 +446,7 @@ class Repetition(ApiModel):
     size: float = Field(description="The relative difference.")
     description: Text = Field(description="The step, the rank and the values.")
     retry: bool | None = Field(None, description="Whether the record of an earlier repetition could not be read.")
-    noise: bool | None = Field(None, description="Whether the program has proved noisy, and is not tested again.")
+    noise: bool | None = Field(None, description="Whether the program has proved noisy, which sets its tolerance.")
 
 
 class NodeFailure(ApiModel):

@@ -11,6 +11,7 @@ import math
 import statistics
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
+from typing import NamedTuple
 
 from disttrain_contract.compat import IntEnum, StrEnum
 
@@ -79,6 +80,27 @@ class Sample:
 EMPTY_SAMPLE = Sample()
 
 
+class StepInputs(NamedTuple):
+    """Checksums of what a step depends on besides the restored state. An unknown one is 0.
+
+    Attributes:
+        device: The kind of device, and the version of its kernels.
+        random_before: The global generators when the step began.
+        random_after: The same when it ended.
+        batches: The batches that data loaders have yielded in the step.
+        num_batches: How many these were. A resumed step may have loaded some of its batches earlier.
+    """
+
+    device: int = 0
+    random_before: int = 0
+    random_after: int = 0
+    batches: int = 0
+    num_batches: int = 0
+
+
+UNKNOWN_INPUTS = StepInputs()
+
+
 @dataclass(frozen=True, slots=True)
 class StepOutcome:
     """The results of one rank in a step.
@@ -98,6 +120,7 @@ class StepOutcome:
     num_later_losses: int = 0
     gradients: Sample = EMPTY_SAMPLE
     weights: Sample = EMPTY_SAMPLE
+    inputs: StepInputs = UNKNOWN_INPUTS
 
 
 @dataclass(frozen=True, slots=True)
@@ -270,10 +293,59 @@ class StepComparison:
 
     def _find_scale(self, step: int, index: int) -> float:
         nearby = (self._earlier.get(other) for other in range(step - _SCALE_STEPS, step + _SCALE_STEPS + 1))
-        return _find_largest([each.losses[index] for each in nearby if each and len(each.losses) >= -index])
+        return _find_largest_loss(nearby, index)
 
 
-def measure_gap(quantity: Quantity, first: StepOutcome, second: StepOutcome, restored: Sample) -> float | None:
+def compare_batches(first: Iterable[StepOutcome], second: Iterable[StepOutcome]) -> dict[int, bool]:
+    """Return whether two attempts had the same batches, for each step of which that is known."""
+    return {
+        a.step: a.inputs.batches == b.inputs.batches
+        for a, b in pair_steps(first, second)
+        if a.inputs.num_batches == b.inputs.num_batches > 0
+    }
+
+
+def find_other_input(
+    earlier: Sequence[StepOutcome], repeated: Sequence[StepOutcome], last_step: int, *, has_timer: bool
+) -> str:
+    """Name the first input that differs between two attempts, unless lost state may have caused that. Else return "".
+
+    Args:
+        earlier: The steps of the first attempt.
+        repeated: The steps after the recovery.
+        last_step: The first step whose outcome differs. Later inputs may be a consequence of it.
+        has_timer: Whether the state has a reading of a clock that training renews.
+    """
+    same_batches = compare_batches(earlier, repeated)
+    others = [step for step, is_same in same_batches.items() if not is_same]
+    # A lost position changes the later batches too, unlike a read that has failed once.
+    passing = others[0] if len(others) == 1 and others[0] < max(same_batches) else None
+    for a, b in pair_steps(earlier, (each for each in repeated if each.step <= last_step)):
+        if _differ(a.inputs.device, b.inputs.device):
+            return "the kind of device"
+        if _differ(a.inputs.random_before, b.inputs.random_before):
+            return f"the random numbers from step {a.step} on"
+        if a.step == passing:
+            return f"the batch of step {a.step}"
+        if _differ(a.inputs.random_after, b.inputs.random_after):
+            # From the same random state, a complete state draws the same amount, unless the time decides.
+            return f"the random numbers from step {a.step} on" if has_timer else ""
+    return ""
+
+
+def _differ(first: int, second: int) -> bool:
+    return bool(first and second and first != second)
+
+
+def pair_steps(first: Iterable[StepOutcome], second: Iterable[StepOutcome]) -> list[tuple[StepOutcome, StepOutcome]]:
+    """Return both outcomes of each step that two attempts have made."""
+    by_step = {outcome.step: outcome for outcome in first}
+    return [(by_step[outcome.step], outcome) for outcome in second if outcome.step in by_step]
+
+
+def measure_gap(
+    quantity: Quantity, first: StepOutcome, second: StepOutcome, restored: Sample, nearby: Sequence[StepOutcome]
+) -> float | None:
     """Return the relative difference between two attempts at a step, or None if they lack that quantity.
 
     Args:
@@ -281,16 +353,23 @@ def measure_gap(quantity: Quantity, first: StepOutcome, second: StepOutcome, res
         first: The earlier attempt.
         second: The later one.
         restored: The weights from which the movement of both is measured.
+        nearby: The steps to whose largest loss the difference of a loss is relative.
     """
     if quantity is Quantity.UPDATE:
         rows = [row for row in _zip_samples(restored, first.weights, second.weights) if math.isfinite(row[1])]
         if not rows:
             return None
         return statistics.median_low([_measure_element(a, b) for a, b in _list_movements(rows)] or [0.0])
-    pairs = zip(first.rates, second.rates, strict=False)
-    if quantity is Quantity.LOSS:
-        pairs = zip(reversed(first.losses), reversed(second.losses), strict=False)
-    return max((0.0 if _is_same(a, b) else _measure_element(a, b) for a, b in pairs), default=None)
+    if quantity is Quantity.RATE:
+        rates = zip(first.rates, second.rates, strict=False)
+        return max((0.0 if _is_same(a, b) else _measure_element(a, b) for a, b in rates), default=None)
+    indices = range(-min(len(first.losses), len(second.losses)), 0)
+    losses = ((first.losses[index], second.losses[index], _find_largest_loss(nearby, index)) for index in indices)
+    return max((0.0 if _is_same(a, b) else _measure(a, b, scale) for a, b, scale in losses), default=None)
+
+
+def _find_largest_loss(steps: Iterable[StepOutcome | None], index: int) -> float:
+    return _find_largest([each.losses[index] for each in steps if each and len(each.losses) >= -index])
 
 
 def _list_movements(rows: Iterable[Sequence[float]]) -> list[tuple[float, float]]:

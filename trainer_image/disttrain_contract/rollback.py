@@ -81,10 +81,11 @@ class Repetition:
         step: The first step that has differed.
         last_step: The last step that was recorded for the next comparison.
         quantity: The kind of value that has differed first.
-        size: Its relative difference.
+        size: How far that value was from the first attempt in these steps, as a relative difference.
         description: A clause with the step, the rank and the values.
         is_retry: Whether these steps replace a repetition whose record the ranks could not read.
-        is_noise: Whether the second repetition has shown that the program is noisy.
+        is_noise: Whether the second repetition has shown that the program is noisy. Later recoveries then tolerate
+            a difference of about this size.
     """
 
     call: str
@@ -105,9 +106,9 @@ class RestoreRules:
 
     Attributes:
         rollbacks: At most one for each training call.
-        repetition: Set while the ranks are to repeat these steps a second time.
-        tolerates_differences: Whether repeated steps may differ without that test, as in a job that is known to be
-            noisy.
+        repetition: The steps that the ranks are to repeat a second time, unless they have proved to be noise.
+        tolerates_differences: Whether repeated steps may differ without that test, because faulty hardware may have
+            computed their first attempt.
         allows_incomplete: The value of `spec.recovery.allowIncomplete`.
     """
 

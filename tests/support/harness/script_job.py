@@ -258,8 +258,8 @@ class ScriptJob:
             os.kill(self._running[rank].process.pid, number)
 
     def _update_rules(self, message: object) -> None:
-        if isinstance(message, RecoveryReport) and message.is_noisy:
-            self.rules = replace(self.rules, repetition=None, tolerates_differences=True)
+        if isinstance(message, RecoveryReport) and message.is_noisy and self.rules.repetition:
+            self.rules = replace(self.rules, repetition=replace(self.rules.repetition, is_noise=True))
         if not isinstance(message, Failure):
             return
         if message.repetition is not None:

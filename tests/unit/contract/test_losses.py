@@ -6,7 +6,7 @@ import math
 
 import pytest
 
-from disttrain_contract.losses import Precision, Sample, StepComparison, StepOutcome
+from disttrain_contract.losses import Precision, Sample, StepComparison, StepInputs, StepOutcome, find_other_input
 
 DETERMINISTIC, FULL, REDUCED = Precision
 
@@ -110,3 +110,30 @@ def test_missing_backward_pass_is_not_equal():
     for step in (1, 2):
         comparison.add(StepOutcome(step, (1.0,)))
     assert (comparison.num_equal, comparison.doubt.step) == (1, 2)
+
+
+SAME = StepInputs(device=1, random_before=1, random_after=1, batches=1, num_batches=1)
+DRAWN = {"random_after": 2}
+MOVED = {"random_before": 2, "random_after": 2}
+
+
+@pytest.mark.parametrize(
+    ("changes", "last_step", "has_timer", "expected"),
+    [
+        pytest.param([{}, {}], 1, True, "", id="hidden counter"),
+        pytest.param([{"device": 2}], 1, False, "the kind of device", id="other device"),
+        pytest.param([{}, MOVED], 2, False, "the random numbers from step 2 on", id="draws between steps"),
+        pytest.param([{}, MOVED], 1, True, "", id="draws after the difference"),
+        pytest.param([DRAWN, MOVED], 2, False, "", id="lost state decides the draws"),
+        pytest.param([DRAWN, MOVED], 1, True, "the random numbers from step 1 on", id="timer inside a step"),
+        pytest.param([{}, {"batches": 2}, {}], 2, False, "the batch of step 2", id="one read has failed"),
+        pytest.param([{}, {"batches": 2}, {"batches": 2}], 2, False, "", id="lost position"),
+        pytest.param([{}, {"batches": 2}], 2, False, "", id="no later batch"),
+        pytest.param([{"batches": 2, "num_batches": 2}, {}], 1, False, "", id="batch was loaded earlier"),
+        pytest.param([StepInputs()._asdict()] * 2, 2, True, "", id="no record"),
+    ],
+)
+def test_first_other_input_is_named(changes, last_step, has_timer, expected):
+    earlier = [StepOutcome(step, (), inputs=SAME._replace(**each)) for step, each in enumerate(changes, 1)]
+    repeated = [StepOutcome(step, (), inputs=SAME) for step in range(1, 9)]
+    assert find_other_input(earlier, repeated, last_step, has_timer=has_timer) == expected

@@ -73,7 +73,8 @@ class RecoveryChecks:
         is_comparing: Whether this rank repeats steps, and has no result for them yet.
         incomplete: The descriptions of the losses of the kind `INCOMPLETE`.
         was_incomplete: Whether the ranks that saved the restored state knew that a recovery would lose some of it.
-        explains_differences: Whether a change or a loss is known with which the repeated steps may differ.
+        explains_differences: Whether a change is known with which the repeated steps may differ by any amount.
+        has_timer: Whether the restored state has a reading of a clock that training renews.
         has_stream_without_state: Whether the data position could only be reached by reading a stream again.
     """
 
@@ -86,7 +87,7 @@ class RecoveryChecks:
         """Start the checks of a training call, before its state is restored."""
         self.is_pending = self.is_comparing = self.has_stream_without_state = False
         self.incomplete: list[str] = []
-        self.explains_differences = self.was_incomplete = False
+        self.explains_differences = self.was_incomplete = self.has_timer = False
         self._noise = ""
         self._checked: set[str] = set()
         self._not_restored: dict[str, Deviation] = {}
@@ -112,6 +113,11 @@ class RecoveryChecks:
     def may_have_lost_problems(self) -> bool:
         """Whether a problem that is found now may have been part of the restored state, and has not begun since."""
         return self.is_pending or (self.has_restored and self.was_incomplete)
+
+    @property
+    def has_lost_generator(self) -> bool:
+        """Whether training is known to draw other random numbers than an undisturbed run."""
+        return Deviation.RANDOM in self._not_restored.values()
 
     @property
     def has_news(self) -> bool:
@@ -164,7 +170,7 @@ class RecoveryChecks:
         self._not_restored[description] = kind
         if kind is Deviation.INCOMPLETE:
             self.incomplete.append(description)
-        elif kind is not Deviation.REPORTING:
+        elif kind is Deviation.CHOSEN:
             self.explains_differences = True
 
     def add_change(self, description: str) -> None:

@@ -1,4 +1,4 @@
-"""Reads how many CPUs this container may use."""
+"""Reads how many CPUs this container may use, and of what kind they are."""
 
 from __future__ import annotations
 
@@ -8,6 +8,13 @@ from pathlib import Path
 
 _QUOTA_FILES = (("cpu.max",), ("cpu/cpu.cfs_quota_us", "cpu/cpu.cfs_period_us"))
 """The files with the quota and its period, in version 2 and in version 1 of cgroups."""
+
+
+def read_processor_features() -> str:
+    """Return the CPU features by which compilers and numerical libraries choose their kernels."""
+    with suppress(OSError), Path("/proc/cpuinfo").open() as lines:
+        return next((line for line in lines if line.startswith(("flags", "Features"))), os.uname().machine)
+    return os.uname().machine
 
 
 def count_usable_cpus(cgroup: Path = Path("/sys/fs/cgroup")) -> float:

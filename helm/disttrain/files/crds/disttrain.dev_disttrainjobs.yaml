@@ -3114,7 +3114,7 @@ spec:
                         description: Whether the record of an earlier repetition could not be read.
                       noise:
                         type: boolean
-                        description: Whether the program has proved noisy, and is not tested again.
+                        description: Whether the program has proved noisy, which sets its tolerance.
                   tolerances:
                     maxItems: 32
                     type: array

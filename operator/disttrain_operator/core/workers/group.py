@@ -365,11 +365,10 @@ def _build_restore_rules(job: Job) -> RestoreRules:
     status, last = job.status, job.status.last_recovery
     # Faulty hardware may have computed the first attempt wrongly, which would look like lost state.
     follows_faulty_hardware = last is not None and last.failure_class is FailureClass.HARDWARE
-    is_noisy = status.repetition is not None and status.repetition.is_noise
     return RestoreRules(
         rollbacks=status.rollbacks,
         repetition=status.repetition,
-        tolerates_differences=is_noisy or follows_faulty_hardware,
+        tolerates_differences=follows_faulty_hardware,
         allows_incomplete=job.spec.allows_incomplete,
     )
 

@@ -8,6 +8,7 @@ import pytest
 
 from disttrain_contract.failures import FailureClass
 from disttrain_contract.messages import Failure
+from support.cases import more
 from support.harness.local_run import SCRIPTS
 from support.harness.script_job import ScriptJob, run_plain, save_every
 
@@ -77,10 +78,37 @@ def test_steps_that_differ_alike_twice_lead_back(tmp_path):
     assert job.digests == compute_digests(tmp_path, "offset")
 
 
+def test_lost_state_that_draws_other_random_numbers_leads_back(tmp_path):
+    job = submit(tmp_path, "draws", "1@14").run(failures=3)
+    assert job.digests == compute_digests(tmp_path, "draws")
+
+
+@pytest.mark.parametrize(
+    ("kind", "cause"),
+    [
+        ("timer", "the random numbers from step 14 on (rank 1)"),
+        *more(
+            ("early-timer", "the random numbers from step 13 on (rank 1)"), ("device", "the kind of device (rank 0)")
+        ),
+    ],
+)
+def test_other_input_needs_no_second_repetition(tmp_path, kind, cause):
+    job = submit(tmp_path, kind, "1@15").run(failures=1)
+    assert job.restores == ["memory 12"] and cause in job.not_restored
+
+
+@pytest.mark.parametrize("kind", ["augmented-offset", *more("augmented")])
+def test_unseeded_augmentation_does_not_hide_lost_state(tmp_path, kind):
+    is_lost = kind.endswith("offset")
+    job = submit(tmp_path, kind, "1@14").run(failures=2 + is_lost)
+    assert job.restores == ["memory 12", "memory 12"] and bool(job.rules.rollbacks) == is_lost
+    assert job.not_restored == ["the random augmentation of batch[1]"]
+
+
 def test_noisy_job_pays_for_one_test(tmp_path):
     job = submit(tmp_path, "noise", "1@6 1@never 1@22").run(failures=3)
     assert job.restores == ["memory 4", "memory 4", "memory 20"]
-    assert not job.rules.rollbacks and job.rules.tolerates_differences
+    assert not job.rules.rollbacks and job.rules.repetition.is_noise
 
 
 def fill_spools(folder):

@@ -3,16 +3,20 @@
 from __future__ import annotations
 
 import os
+import random
 from concurrent.futures import ThreadPoolExecutor
 from unittest.mock import Mock
 
+import numpy as np
 import pytest
 import torch
 from torch.utils.checkpoint import checkpoint
 
-from disttrain_contract.losses import Precision, StepOutcome
+from disttrain_contract.losses import Precision, StepInputs, StepOutcome
 from disttrain_runtime.distributed.group import SoloGroup
 from disttrain_runtime.rank.checks import RecoveryChecks
+from disttrain_runtime.recovery.data.recorder import DataRecorder
+from disttrain_runtime.recovery.repeats import history as history_module
 from disttrain_runtime.recovery.repeats.check import SAMPLED_STEPS, RepeatCheck
 from disttrain_runtime.recovery.repeats.history import StepHistory
 from disttrain_runtime.recovery.repeats.recorder import MAX_LOSSES, OutcomeRecorder
@@ -99,6 +103,34 @@ def test_history_opens_its_file_once(tmp_path, monkeypatch):
     assert (opener.call_count, closer.call_count) == (1, 1)
 
 
+def test_row_without_inputs_is_read(history, monkeypatch):
+    """Releases up to 0.7 have written such rows."""
+    encode = history_module._encode_outcome
+    monkeypatch.setattr(history_module, "_encode_outcome", lambda outcome: encode(outcome)[:-20])
+    history.write("first", StepOutcome(1, (1.0,), (0.1,), inputs=StepInputs(1, 2, 3, 4, 5)))
+    assert history.read("first", 0) == [StepOutcome(1, (1.0,), (0.1,))]
+
+
+@pytest.mark.parametrize("draw", [torch.rand, np.random.rand, random.randbytes])
+def test_step_records_its_batches_and_random_states(recorder, draw):
+    data = DataRecorder(Mock())
+
+    def record(seed, batch, draws):
+        data.end_load(torch.rand(3))  # An evaluation.
+        for set_seed in (torch.manual_seed, np.random.seed, random.seed):
+            set_seed(seed)
+        recorder.begin_step()
+        data.end_load(torch.tensor(batch))
+        draw(5 * draws)
+        recorder.end_step(1, [])
+        return next(recorder.pop_outcomes()).inputs._asdict().items()
+
+    first = record(0, 1, 1)
+    others = [record(0, 1, 1), record(1, 1, 1), record(0, 2, 1), record(0, 1, 2)]
+    changes = [sorted(name for name, _ in each - first) for each in others]
+    assert changes == [[], ["random_after", "random_before"], ["batches"], ["random_after"]]
+
+
 def test_large_step_fits_a_row(history, recorder):
     recorder.sampled_steps = 2
     weight = torch.nn.Parameter(torch.randn(1000))
@@ -159,7 +191,7 @@ def test_inner_passes_and_other_threads_are_not_recorded(recorder):
     with ThreadPoolExecutor() as pool:
         pool.submit(run_backward, 7).result()
     recorder.end_step(1, [])
-    assert list(recorder.pop_outcomes()) == [StepOutcome(1, (18.0,))]
+    assert [(each.step, each.losses) for each in recorder.pop_outcomes()] == [(1, (18.0,))]
 
 
 @pytest.mark.parametrize("precision", [Precision.FULL, Precision.REDUCED])

@@ -10,7 +10,6 @@ import errno
 import hashlib
 import logging
 import os
-import re
 import shutil
 import time
 import uuid
@@ -26,6 +25,7 @@ from disttrain_runtime.optional.caches import archives
 from disttrain_runtime.optional.caches.files import LibraryCache, list_files
 from disttrain_runtime.system import procfs
 from disttrain_runtime.system.cache_copies import delete_cache_copies
+from disttrain_runtime.system.cpus import read_processor_features
 from disttrain_runtime.system.durable import Signature
 
 logger = logging.getLogger(__name__)
@@ -49,7 +49,7 @@ class CacheStore:
         self._job_dir = job_dir
         self._directory = job_dir / paths.CACHES
         self._key = _hash(identity)
-        self._processor = _hash(_read_processor_features())
+        self._processor = _hash(read_processor_features())
         self._seen: set[Path] = set()
         self._stored: defaultdict[LibraryCache, set[str]] = defaultdict(set)
         """A name stays here after its copy has been deleted for room, so that it does not take the room again."""
@@ -144,12 +144,6 @@ def _discard_if_damaged(path: Path) -> Iterator[None]:
     except Exception as error:  # For a damaged header, zipfile also raises the errors of decompression and encryption.
         logger.warning("deleting the damaged copy of a cache at %s: %s", path, error)
         path.unlink(missing_ok=True)
-
-
-def _read_processor_features() -> str:
-    """Return the CPU features that `-march=native` depends on, which a compiled kernel's key covers only in part."""
-    with Path("/proc/cpuinfo").open() as lines:
-        return next((line for line in lines if re.match(r"flags|Features", line)), os.uname().machine)
 
 
 def _hash(text: str) -> str:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import fields, is_dataclass
 from itertools import islice
 from pathlib import PurePath
@@ -26,6 +26,9 @@ _MAX_VALUES = 16
 """How many tensors, strings and lists of numbers are read from one field of a batch."""
 _MAX_ELEMENTS = 4096
 """How many evenly spaced elements are read from each of them."""
+
+batch_listeners: list[Callable[[BatchDigests], None]] = []
+"""Receive each batch that a `DataRecorder` records, in the thread that has loaded it."""
 
 
 def digest_contents(value: Any) -> int:
@@ -51,6 +54,11 @@ class BatchDigests:
         except Exception:  # A batch that cannot be read must not end training. Its position is reported as unchecked.
             self._parts = {}
         self._copy = HostCopy([part for parts in self._parts.values() for part in parts if isinstance(part, Tensor)])
+
+    @property
+    def is_complete(self) -> bool:
+        """Whether `read` would return without a wait."""
+        return self._copy.is_complete
 
     def read(self) -> dict[str, int]:
         """Return the digests by the name of their field, such as "batch['labels']"."""

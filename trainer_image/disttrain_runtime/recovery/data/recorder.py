@@ -30,7 +30,7 @@ from disttrain_runtime.distributed.group import Group
 from disttrain_runtime.errors import RecoveryError
 from disttrain_runtime.rank.checks import Check, Deviation, RecoveryChecks
 from disttrain_runtime.recovery.data.attributes import LoaderAttributes, Values
-from disttrain_runtime.recovery.data.digests import BatchDigests
+from disttrain_runtime.recovery.data.digests import BatchDigests, batch_listeners
 from disttrain_runtime.recovery.data.epochs import StreamEpochs, ignore_outdated_states
 from disttrain_runtime.recovery.data.passes import (
     Method,
@@ -316,7 +316,7 @@ class DataRecorder:
 
     def end_load(self, batch: Any) -> None:
         """Record the batch that was loaded since `begin_load`. This does not wait for the device."""
-        self._add_load(BatchDigests(batch), 1)
+        self._add_load(_digest_new(batch), 1)
 
     def _add_load(self, digests: BatchDigests, count: int) -> None:
         if not self._loads:  # Some objects are created with the first batch.
@@ -354,7 +354,7 @@ class DataRecorder:
         digests: list[BatchDigests] = []
 
         def add_digests(batch: Any) -> Any:
-            digests.append(BatchDigests(batch))
+            digests.append(_digest_new(batch))
             return batch
 
         self.begin_load()
@@ -644,6 +644,13 @@ class DataRecorder:
 
 def _is_unordered(loader: object) -> bool:
     return getattr(loader, "num_workers", 0) > 1 and not getattr(loader, "in_order", True)
+
+
+def _digest_new(batch: Any) -> BatchDigests:
+    digests = BatchDigests(batch)
+    for listener in batch_listeners:
+        listener(digests)
+    return digests
 
 
 def _digest_last(batches: Sequence[Any]) -> dict[str, int]:

@@ -15,9 +15,7 @@ from contextlib import AbstractContextManager, nullcontext
 from torch import Tensor
 
 from disttrain_contract.losses import EMPTY_SAMPLE, ROUNDED_STEPS, Difference, StepComparison, StepOutcome
-from disttrain_contract.rollback import Repetition
 from disttrain_runtime.rank.checks import RecoveryChecks
-from disttrain_runtime.recovery.repeats import noise
 from disttrain_runtime.recovery.repeats.history import StepHistory
 from disttrain_runtime.recovery.repeats.recorder import OutcomeRecorder
 
@@ -42,8 +40,10 @@ class RepeatCheck:
     Attributes:
         non_finite_step: The first step with a loss that was not finite, or 0. The reader resets it.
         withholds_difference: Whether a difference stays out of the checks until `release_difference`.
-        is_second_repetition: Whether the steps are compared with `list_gaps`, and not with their first attempt.
-        last_known_step: The last step of the first attempt that is on record.
+        is_second_repetition: Whether the steps are compared with the first repetition, and not with the original.
+        restored: A sample of the restored weights.
+        original: The steps of the first attempt that are on record.
+        recent: The latest steps of this process, while a difference may be withheld.
     """
 
     def __init__(
@@ -59,11 +59,11 @@ class RepeatCheck:
         self._recorder = OutcomeRecorder()
         self._comparison = StepComparison(())
         self._is_between_steps = False
-        self.non_finite_step = self.last_known_step = 0
+        self.non_finite_step = 0
         self.withholds_difference = self.is_second_repetition = False
-        self._restored = EMPTY_SAMPLE
-        self._recent: deque[StepOutcome] = deque(maxlen=_STEPS_AFTER_CHECKPOINT)
-        """The latest steps, while a difference may be withheld."""
+        self.restored = EMPTY_SAMPLE
+        self.original: list[StepOutcome] = []
+        self.recent: deque[StepOutcome] = deque(maxlen=_STEPS_AFTER_CHECKPOINT)
 
     @property
     def is_enabled(self) -> bool:
@@ -89,43 +89,40 @@ class RepeatCheck:
     ) -> None:
         """Compare the next steps with the steps that this attempt had made after the restored one."""
         self._recorder.discard_step()
+        self._is_between_steps = True
         earlier = []
         if self.is_second_repetition:
             self._recorder.sampled_steps = SAMPLED_STEPS
         elif attempt:
-            earlier = self._read_steps(attempt, step)
+            earlier = self.read_steps(attempt, step)
             self._recorder.sampled_steps = min(len(earlier), SAMPLED_STEPS)
-        self.last_known_step = max((outcome.step for outcome in earlier), default=0)
-        self._restored = self._recorder.sample(list_weights).read()
-        self._comparison = StepComparison(earlier, self._restored, was_damaged=was_damaged)
+        self.original = earlier
+        self.restored = self._recorder.sample(list_weights).read()
+        self._comparison = StepComparison(earlier, self.restored, was_damaged=was_damaged)
         self._checks.is_comparing = self.is_comparing or self.is_second_repetition
 
     def cancel_comparison(self) -> None:
         """Undo `start_comparison` before the first step."""
-        self._comparison = StepComparison((), self._restored)
+        self._comparison = StepComparison((), self.restored)
         self._checks.is_comparing = self.is_second_repetition
 
-    def _read_steps(self, attempt: str, after_step: int) -> list[StepOutcome]:
+    def read_steps(self, attempt: str, after_step: int) -> list[StepOutcome]:
+        """Return the steps of an attempt, or of a `write_repetition`, that follow this step."""
         found = (history.read(f"{self._scope} {attempt}", after_step) for history in self._last_steps)
         return max([[], *found], key=len)
 
     def write_repetition(self, attempt: str, first_step: int) -> None:
         """Store this process's steps from `first_step` on, in place of their first attempt."""
         for history in self._last_steps:
-            for outcome in self._recent:
+            for outcome in self.recent:
                 if outcome.step >= first_step:
                     history.write(f"{self._scope} {attempt}", outcome)
-
-    def list_gaps(self, repetition: Repetition) -> list[float]:
-        """Compare this process's steps with the result of `write_repetition`. See `noise.list_gaps`."""
-        first = self._read_steps(repetition.attempt, repetition.step - 1)
-        return noise.list_gaps(repetition, first, self._recent, self._restored)
 
     def release_difference(self) -> None:
         """Pass the result of the comparison on to the checks, also if it is a difference."""
         has_difference = self.withheld_difference is not None
         self.withholds_difference = False
-        self._recent.clear()
+        self.recent.clear()
         if has_difference:
             self._checks.set_repeated_steps(self._comparison)
 
@@ -142,10 +139,10 @@ class RepeatCheck:
             self._last_steps[self._volume] = step + _STEPS_AFTER_CHECKPOINT
 
     def begin_step(self) -> None:
-        """Drop the backward passes between two steps, as in an evaluation."""
+        """Drop the batches and the backward passes between two steps, as in an evaluation."""
         if self._is_between_steps:
             self._is_between_steps = False
-            self._recorder.discard_step()
+            self._recorder.begin_step()
 
     def end_step(
         self, step: int, rates: Sequence[float | Tensor], list_weights: Callable[[], Sequence[Tensor]]
@@ -160,7 +157,7 @@ class RepeatCheck:
         comparison = self._comparison
         for outcome in self._recorder.pop_outcomes(waits=waits):
             if self.withholds_difference:
-                self._recent.append(outcome)
+                self.recent.append(outcome)
             if not all(map(math.isfinite, outcome.losses)):
                 self.non_finite_step = self.non_finite_step or outcome.step
             for history, last_step in self._last_steps.items():

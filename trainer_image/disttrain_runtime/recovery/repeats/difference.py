@@ -1,23 +1,25 @@
 """`DifferenceTest`: finds out whether repeated steps differ because state was lost, or because the program is noisy.
 
-The test spans two incarnations. The first one finds a difference that no named loss explains, records a few further
-steps and asks for a restart. The second one makes these steps again, and `noise` compares both repetitions. From the
-difference until the verdict, nothing is saved, so the restored state remains the newest one.
+The test spans two incarnations. The first one finds a difference that no edit explains, and records a few further
+steps. Unless another input or known noise accounts for it, it asks for a restart. The second one makes these steps
+again, and `noise` compares both repetitions. From the difference until the verdict, nothing is saved, so the restored
+state remains the newest one.
 """
 
 from __future__ import annotations
 
 import os
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from enum import Enum, auto
 from typing import NoReturn
 
 from disttrain_contract.exits import ExitCode
-from disttrain_contract.losses import Quantity
+from disttrain_contract.losses import Quantity, compare_batches, find_other_input
 from disttrain_contract.rollback import MAX_CAUSE, Repetition
 from disttrain_runtime.distributed.group import Group
 from disttrain_runtime.errors import PeerStoppedError, StepsDifferError
+from disttrain_runtime.rank.checks import Deviation
 from disttrain_runtime.rank.exit_state import flush_writers
 from disttrain_runtime.rank.runtime import RankRuntime
 from disttrain_runtime.recovery.completeness import CompletenessGuard
@@ -56,9 +58,23 @@ class _RankState:
     description: str = ""
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True, kw_only=True)
 class _RankGaps:
-    values: list[float]
+    """How one rank's first repetition compares with the original steps, or with the second repetition.
+
+    Attributes:
+        gaps: The result of `noise.list_gaps`.
+        changes: The result of `noise.list_changes`.
+        other_input: An input that has differed for a reason of its own, as a noun phrase.
+        has_lost_generator: Whether the rank is known to draw other random numbers than in the original steps.
+        has_other_batches: Whether the two attempts had different batches.
+    """
+
+    gaps: list[float]
+    changes: list[float]
+    other_input: str
+    has_lost_generator: bool
+    has_other_batches: bool
 
 
 class DifferenceTest:
@@ -87,7 +103,7 @@ class DifferenceTest:
         self._stage = _Stage.COMPARING
         self._repeats.withholds_difference = True
         asked = rules.repetition
-        if asked is not None and asked.call == self._guard.call and asked.restored_step <= step < asked.step:
+        if asked and not asked.is_noise and asked.call == self._guard.call and asked.restored_step <= step < asked.step:
             self._stage, self._repetition = _Stage.REPEATING, asked
             self._repeats.is_second_repetition = True
 
@@ -131,18 +147,24 @@ class DifferenceTest:
         self._guard.check()
         if self._stage is _Stage.COMPARING:
             self._compare(self._group.all_gather(self._describe_rank()), step)
+        if self._repetition is None:
+            return
+        is_due = must_decide or step >= self._repetition.last_step
+        if self._stage is _Stage.RECORDING and (is_due or must_stop):
+            self._explain(self._repetition, self._group.all_gather)
         if (repetition := self._repetition) is None:
             return
         if must_stop:
             self._stop(step)
-        if step < repetition.last_step and not must_decide:
+        if not is_due:
             return
         if self._stage is _Stage.RECORDING:
             self._ask_for_repetition(repetition, step)
-        gaps = [rank.values for rank in self._group.all_gather(_RankGaps(self._list_gaps(repetition)))]
-        if not any(gaps) and not repetition.is_retry:  # The record is lost, or belongs to a group of another size.
+        ranks = self._group.all_gather(self._measure(repetition))
+        # The record may be lost, or belong to a group of another size.
+        if not any(rank.gaps for rank in ranks) and not repetition.is_retry:
             self._ask_for_repetition(replace(repetition, is_retry=True), step)
-        self._judge(repetition, gaps)
+        self._judge(repetition, ranks)
 
     def decide_alone(self, step: int) -> None:
         """End the test with what this rank knows, because the ranks no longer communicate. This may end the process."""
@@ -151,21 +173,46 @@ class DifferenceTest:
         self._repeats.read_outcomes(waits=True)
         if self._stage is _Stage.COMPARING:
             self._compare([self._describe_rank()], step)
+        if self._repetition is not None and self._stage is _Stage.RECORDING:
+            self._explain(self._repetition, lambda own: [own])
         if (repetition := self._repetition) is None:
             return
         if self._stage is _Stage.RECORDING:
             self._repeats.write_repetition(repetition.attempt, repetition.step)
             self._end_for_repetition(repetition, step)
-        if gaps := self._list_gaps(repetition):
-            self._judge(repetition, [gaps])
+        if (own := self._measure(repetition)).gaps:
+            self._judge(repetition, [own])
         self._close()
 
-    def _list_gaps(self, repetition: Repetition) -> list[float]:
-        return [min(gap, _MAX_SIZE) for gap in self._repeats.list_gaps(repetition)]
+    def _measure(self, repetition: Repetition) -> _RankGaps:
+        repeats, checks = self._repeats, self._runtime.checks
+        first, other = list(repeats.recent), repeats.original
+        if self._stage is _Stage.REPEATING:
+            first, other = repeats.read_steps(repetition.attempt, repetition.step - 1), first
+        other_input = find_other_input(other, first, repetition.step, has_timer=checks.has_timer)
+        return _RankGaps(
+            gaps=[min(gap, _MAX_SIZE) for gap in noise.list_gaps(repetition, first, other, repeats.restored)],
+            changes=[min(change, _MAX_SIZE) for change in noise.list_changes(repetition, first, other)],
+            other_input=other_input and f"{other_input} (rank {self._group.rank})",
+            has_lost_generator=checks.has_lost_generator,
+            has_other_batches=not all(compare_batches(first, other).values()),
+        )
+
+    def _explain(self, repetition: Repetition, gather: Callable[[_RankGaps], Sequence[_RankGaps]]) -> None:
+        """End the test if the difference needs no second repetition. One rank's input reaches all of them."""
+        ranks = gather(self._measure(repetition))
+        size = max(noise.measure_size(rank.gaps) for rank in ranks)
+        self._repetition = replace(repetition, size=size)
+        other_input = next((rank.other_input for rank in ranks if rank.other_input), "")
+        if other_input and not noise.is_beyond_noise(size, [rank.changes for rank in ranks]):
+            self._runtime.checks.add_not_restored(other_input, kind=Deviation.RANDOM)
+            self._close()
+        elif noise.is_known_noise(size, self._runtime.config.identity.rules.repetition):
+            self._close()
 
     def _compare(self, ranks: Sequence[_RankState], step: int) -> None:
         differing = [rank for rank in ranks if rank.step]
-        first = min(differing, key=lambda rank: rank.step, default=None)
+        first = min(differing, key=lambda rank: (rank.step, rank.quantity is not Quantity.LOSS), default=None)
         if first is None:
             if not any(rank.is_comparing for rank in ranks):
                 self._close()
@@ -176,7 +223,6 @@ class DifferenceTest:
         last_step = first.step + noise.EXTRA_STEPS
         if self._has_own_resume:  # In new steps, the script may save the wrong state, and later resume from that.
             last_step = min(last_step, max(rank.last_known_step for rank in ranks))
-        alike = (rank.size for rank in differing if (rank.step, rank.quantity) == (first.step, first.quantity))
         self._stage = _Stage.RECORDING
         self._repetition = Repetition(
             call=self._guard.call,
@@ -184,7 +230,7 @@ class DifferenceTest:
             step=first.step,
             last_step=max(last_step, step),
             quantity=first.quantity,
-            size=max(alike),
+            size=first.size,
             description=first.description[:MAX_CAUSE],
         )
 
@@ -192,7 +238,7 @@ class DifferenceTest:
         state = _RankState(
             is_comparing=self._repeats.is_comparing,
             is_explained=self._runtime.checks.explains_differences,
-            last_known_step=self._repeats.last_known_step,
+            last_known_step=max((outcome.step for outcome in self._repeats.original), default=0),
         )
         if (found := self._repeats.withheld_difference) is None:
             return state
@@ -219,12 +265,15 @@ class DifferenceTest:
         repetition = replace(repetition, restored_step=self._restored_step, last_step=step)
         self._runtime.exit_with_failure(StepsDifferError(repetition), step)
 
-    def _judge(self, repetition: Repetition, gaps_by_rank: Sequence[Sequence[float]]) -> None:
-        if noise.is_reproduced(repetition, gaps_by_rank):
+    def _judge(self, repetition: Repetition, ranks: Sequence[_RankGaps]) -> None:
+        # A generator that starts from the same seed in each process adds noise that no repetition shows.
+        is_hidden = any(rank.has_lost_generator for rank in ranks) and not any(rank.has_other_batches for rank in ranks)
+        if noise.is_beyond_noise(repetition.size, [rank.gaps + rank.changes * is_hidden for rank in ranks]):
             self._guard.give_up(f"an unknown value ({repetition.description}, in two repetitions)", is_unnamed=True)
-        self._runtime.checks.set_noise(
-            f"{repetition.description}. A second repetition gave yet other values, so the program is not deterministic"
-        )
+        cause = "A second repetition gave yet other values, so the program is not deterministic"
+        if is_hidden:
+            cause = "Other random numbers can account for that"
+        self._runtime.checks.set_noise(f"{repetition.description}. {cause}")
         self._close()
 
     def _stop(self, step: int) -> NoReturn:

@@ -18,7 +18,7 @@ import xxhash
 from typing_extensions import override
 
 from disttrain_contract import env
-from disttrain_contract.losses import Precision, Sample, StepOutcome
+from disttrain_contract.losses import Precision, Sample, StepInputs, StepOutcome
 from disttrain_runtime.checkpoint.step_rows import get_history_path, send_row
 from disttrain_runtime.system.volume_state import run_or_defer
 
@@ -30,6 +30,8 @@ _HEADER = struct.Struct("<BBII4B")
 """The precision, the number of later losses, the layouts of both samples, and the four lengths of `_VALUES`."""
 _VALUES = "<{}d{}d{}f{}f"
 """The losses, the learning rates, the gradients and the weights."""
+_INPUTS = struct.Struct("<5I")
+"""The `StepInputs` that follow. In a row of an earlier release, these bytes are padding, and so mean "unknown"."""
 
 
 class StepHistory:
@@ -100,15 +102,17 @@ def _encode_outcome(outcome: StepOutcome) -> bytes:
     columns = outcome.losses, outcome.rates, gradients.values, weights.values
     lengths = list(map(len, columns))
     header = _HEADER.pack(outcome.precision, outcome.num_later_losses, gradients.layout, weights.layout, *lengths)
-    return header + struct.pack(_VALUES.format(*lengths), *sum(columns, ()))
+    return header + struct.pack(_VALUES.format(*lengths), *sum(columns, ())) + _INPUTS.pack(*outcome.inputs)
 
 
 def _decode_outcome(step: int, body: bytes) -> StepOutcome:
     precision, num_later, gradient_layout, weight_layout, *lengths = _HEADER.unpack_from(body)
-    values = iter(struct.unpack_from(_VALUES.format(*lengths), body, _HEADER.size))
+    layout = struct.Struct(_VALUES.format(*lengths))
+    values = iter(layout.unpack_from(body, _HEADER.size))
+    inputs = StepInputs(*_INPUTS.unpack_from(body, _HEADER.size + layout.size))
     losses, rates, gradients, weights = (tuple(islice(values, length)) for length in lengths)
     samples = Sample(gradient_layout, gradients), Sample(weight_layout, weights)
-    return StepOutcome(step, losses, rates, Precision(precision), num_later, *samples)
+    return StepOutcome(step, losses, rates, Precision(precision), num_later, *samples, inputs)
 
 
 def _compute_checksum(attempt: str, step: int, body: bytes) -> bytes:

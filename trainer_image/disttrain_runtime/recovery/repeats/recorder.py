@@ -1,22 +1,31 @@
-"""`OutcomeRecorder`: the outcome of each step, which arrives when the device has computed it."""
+"""`OutcomeRecorder`: the inputs and the outcome of each step, which arrive when the device has computed them."""
 
 from __future__ import annotations
 
+import ctypes
+import functools
 import os
+import random
+import sys
 import threading
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
+from typing import Any
 
 import torch
+import xxhash
 from torch import Tensor
 from torch.optim import Optimizer
 
-from disttrain_contract.losses import Precision, StepOutcome
+from disttrain_contract.losses import Precision, StepInputs, StepOutcome
+from disttrain_runtime.recovery.data.digests import BatchDigests, batch_listeners
 from disttrain_runtime.recovery.dtensors import get_local_tensor
+from disttrain_runtime.recovery.rank_state import to_bytes
 from disttrain_runtime.recovery.repeats.sample import NO_SAMPLE, PendingSample, take_sample
 from disttrain_runtime.serialization.host_copy import HostCopy
+from disttrain_runtime.system.cpus import read_processor_features
 from disttrain_runtime.torch_compat.autograd import (
     add_backward_listener,
     has_reduced_precision,
@@ -28,6 +37,10 @@ from disttrain_runtime.torch_compat.updates import AfterUpdate, BeforeUpdate, ad
 MAX_LOSSES = 40
 """Of a step with more backward passes, the earlier losses are added up."""
 MAX_RATES = 16
+_MAX_BATCHES = 64
+"""Bounds the memory while an evaluation runs between two steps."""
+_TWISTER_BYTES = 625 * 4
+"""The words and the position of NumPy's Mersenne Twister."""
 _INSPECTED_STEPS = 2
 """In how many steps of a process the graph of each loss is searched for types with reduced precision."""
 
@@ -42,10 +55,12 @@ class _UnreadStep:
     num_later_losses: int
     gradients: PendingSample
     weights: PendingSample
+    random_states: tuple[int, int]
+    batches: Sequence[BatchDigests]
 
     @property
     def is_complete(self) -> bool:
-        return self.copy.is_complete and self.gradients.copy.is_complete and self.weights.copy.is_complete
+        return all(each.is_complete for each in (self.copy, self.gradients.copy, self.weights.copy, *self.batches))
 
     def read(self) -> StepOutcome:
         copies = iter(self.copy.read())
@@ -57,7 +72,10 @@ class _UnreadStep:
             losses[: 1 - MAX_LOSSES] = [sum(losses[: 1 - MAX_LOSSES])]
         num_later = min(self.num_later_losses, MAX_LOSSES)
         samples = self.gradients.read(), self.weights.read()
-        return StepOutcome(self.step, tuple(losses), tuple(rates), self.precision, num_later, *samples)
+        digests = [each for batch in self.batches if (each := batch.read())]
+        batches = xxhash.xxh32_intdigest(repr(digests).encode())
+        inputs = StepInputs(_digest_device(), *self.random_states, batches, len(digests))
+        return StepOutcome(self.step, tuple(losses), tuple(rates), self.precision, num_later, *samples, inputs)
 
 
 class OutcomeRecorder:
@@ -70,6 +88,8 @@ class OutcomeRecorder:
     def __init__(self, sampled_steps: int = 0) -> None:
         self._thread = (os.getpid(), threading.get_ident())
         self._losses: list[float | Tensor] = []
+        self._batches: list[BatchDigests] = []
+        self._random_state = 0
         self._unread: deque[_UnreadStep] = deque()
         self._num_steps = 0
         self._is_reduced = False
@@ -81,8 +101,10 @@ class OutcomeRecorder:
 
     @contextmanager
     def attach(self) -> Iterator[None]:
-        """Record the backward passes and the updates inside the block."""
+        """Record the batches, the backward passes and the updates inside the block."""
+        batch_listeners.append(self._add_batch)
         removers = (
+            functools.partial(batch_listeners.remove, self._add_batch),
             add_backward_listener(self.add_losses),
             add_update_listener(BeforeUpdate.REPEATS, self.begin_update),
             add_update_listener(AfterUpdate.REPEATS, self.end_update),
@@ -100,6 +122,10 @@ class OutcomeRecorder:
 
     def _is_own_thread(self) -> bool:
         return self._thread == (os.getpid(), threading.get_ident())
+
+    def _add_batch(self, digests: BatchDigests) -> None:
+        if self._is_own_thread() and len(self._batches) < _MAX_BATCHES:
+            self._batches.append(digests)
 
     def add_losses(self, tensors: object) -> None:
         """Record the scalars among the tensors from which a backward pass starts."""
@@ -134,9 +160,14 @@ class OutcomeRecorder:
                 return take_sample(list_tensors())
         return NO_SAMPLE
 
+    def begin_step(self) -> None:
+        """Call `discard_step`, and note the random state from which the next step starts."""
+        self.discard_step()
+        self._random_state = _digest_generators()
+
     def discard_step(self) -> None:
         """Forget the backward passes and the updates since the last step, which are not part of the next one."""
-        self._losses = []
+        self._losses, self._batches, self._random_state = [], [], 0
         self._num_first_losses = self._gradients = None
 
     def end_step(
@@ -145,6 +176,7 @@ class OutcomeRecorder:
         """Assign the new losses, these learning rates and the present weights to a step."""
         losses, gradients = self._losses, self._gradients or NO_SAMPLE
         num_later = len(losses) - (self._num_first_losses or len(losses))
+        batches, random_states = self._batches, (self._random_state, _digest_generators())
         self.discard_step()
         if is_capturing_graph():
             return
@@ -153,8 +185,9 @@ class OutcomeRecorder:
         copy = HostCopy([value for value in (*losses, *kept) if isinstance(value, Tensor)])
         weights = self.sample(list_weights)
         self.sampled_steps = max(self.sampled_steps - 1, 0)
+        precision = self._find_precision()
         self._unread.append(
-            _UnreadStep(step, losses, kept, self._find_precision(), copy, num_later, gradients, weights)
+            _UnreadStep(step, losses, kept, precision, copy, num_later, gradients, weights, random_states, batches)
         )
 
     def _find_precision(self) -> Precision:
@@ -166,6 +199,29 @@ class OutcomeRecorder:
         """Yield the new steps in order, as far as they have arrived unless `waits` is set."""
         while self._unread and (waits or self._unread[0].is_complete):
             yield self._unread.popleft().read()
+
+
+def _digest_generators() -> int:
+    """Return a checksum of the global generators, in a tenth of the time of `capture_rng`."""
+    if is_capturing_graph():
+        return 0
+    digest = xxhash.xxh32(to_bytes(torch.get_rng_state()), seed=hash(random.getstate()[1]) % 2**32)
+    if torch.cuda.is_initialized():  # type: ignore[no-untyped-call]
+        digest.update(to_bytes(torch.cuda.get_rng_state()))  # It is in host memory, so this does not wait.
+    numpy: Any = sys.modules.get("numpy.random")
+    if hasattr(numpy, "get_bit_generator") and type(bits := numpy.get_bit_generator()) is numpy.MT19937:
+        digest.update(ctypes.string_at(bits.ctypes.state_address, _TWISTER_BYTES))
+    return digest.intdigest()
+
+
+@functools.cache
+def _digest_device() -> int:
+    """Return a checksum of what selects the kernels, and so decides how they round."""
+    if torch.cuda.is_initialized():  # type: ignore[no-untyped-call]
+        kind = torch.cuda.get_device_name()
+    else:
+        kind = f"{read_processor_features()} {torch.backends.cpu.get_cpu_capability()} {torch.get_num_threads()}"
+    return xxhash.xxh32_intdigest(f"{kind} {torch.__version__}".encode())
 
 
 def _keep_value(tensor: Tensor) -> float | Tensor:

@@ -19,6 +19,7 @@ from torch import Tensor
 from disttrain_runtime.errors import PeerGoneError, RecoveryError
 from disttrain_runtime.rank.checks import Check, Deviation, RecoveryChecks
 from disttrain_runtime.recovery.rank_state import from_bytes, join_parts, split_parts
+from disttrain_runtime.recovery.tracking.clocks import has_reading
 from disttrain_runtime.recovery.tracking.encoding import Encoded
 from disttrain_runtime.recovery.tracking.library_generators import LibraryGenerators
 from disttrain_runtime.recovery.tracking.optimizers import OptimizerState
@@ -279,6 +280,8 @@ class CarriedState:
                     checks.add_unchecked(
                         f"{summarize_names(names)}, which may have been read from another node's clock"
                     )
+                keys = export.entries.keys() & tracker.keys
+                checks.has_timer = any(has_reading(tracker.describe(key), tracker.get_value(key)) for key in keys)
         if self._has_failed:
             problems[self._describe_failure()] = Deviation.INCOMPLETE
         self._inherited = problems

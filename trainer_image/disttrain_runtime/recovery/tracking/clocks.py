@@ -15,6 +15,7 @@ import sys
 import time
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
+from datetime import datetime
 from types import FrameType
 from typing import Any
 
@@ -79,6 +80,21 @@ class ClockChange:
                 table[name] = converted
             elif id(item) not in skipped:
                 self.convert_members(item, skipped, depth - 1)
+
+
+def has_reading(path: str, value: object) -> bool:
+    """Return whether a variable holds a time from any clock, by itself or as an item or an attribute."""
+    table = getattr(value, "__dict__", None) if classify(value) is Kind.OBJECT else value
+    members = table.items() if isinstance(table, dict) and len(table) <= _MAX_ITEMS else ()
+    return any(_is_reading(str(name), each) for name, each in [(path.rpartition(".")[2], value), *members])
+
+
+def _is_reading(name: str, value: object) -> bool:
+    if not isinstance(value, float | datetime):
+        return False
+    # The wall clock is known by its value, and the monotonic clock by its source.
+    is_wall_time = isinstance(value, datetime) or _MIN_WALL_SECONDS < value < 4 * _MIN_WALL_SECONDS
+    return is_wall_time or any(any(find_readings(file).get(name, ())) for file in _list_sources(None))
 
 
 def _list_sources(owner: object) -> list[str]:

@@ -151,7 +151,8 @@ def test_noisy_job_repeats_its_steps_once():
     job.plan(400, train(3, restore=Restore(step=45, source="memory"), step=54, recovery=report), train(3))
     assert job.status.repetition.is_noise
     job.plan(410, train(3, step=60), crashed(1, 3, failed("killed", FailureClass.SIGNAL, 137)))
-    assert job.status.incarnation == 4 and _build_restore_rules(job.job).tolerates_differences
+    rules = _build_restore_rules(job.job)
+    assert job.status.incarnation == 4 and rules.repetition.is_noise and not rules.tolerates_differences
 
 
 def test_checks_of_abandoned_state_are_dropped():

@@ -125,7 +125,7 @@ def test_checkpoint_of_later_stage_deletes_copies(tmp_path: Path, monkeypatch: p
 def test_other_job_or_processor_gets_no_compiled_code(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     Pod(tmp_path, "a", {BLOB: b"weights", "triton/a": b"code"}).copies.store()
     assert not Pod(tmp_path, "b", job="other").restore()
-    monkeypatch.setattr(store, "_read_processor_features", lambda: "other")
+    monkeypatch.setattr(store, "read_processor_features", lambda: "other")
     assert Pod(tmp_path, "c").restore() == {BLOB: b"weights"}
 
 
