@@ -19,6 +19,7 @@ from dev.access import environment
 
 sys.path.insert(0, str(Path(__file__).parent))  # Lets tests import `support`.
 os.environ.setdefault("OMP_NUM_THREADS", "1")  # As in the Makefile, because parallel tests share the cores.
+os.environ.setdefault("_DISTTRAIN_VOLUME_WAIT_SECONDS", "0")  # A test that expects a save to wait sets its own limit.
 # Some mirrors of the Hub recommend a timeout of many years, on which the selector of httpcore2 overflows.
 if int(os.environ.get("HF_HUB_ETAG_TIMEOUT", "0")) > 86_400:
     os.environ["HF_HUB_ETAG_TIMEOUT"] = "86400"

@@ -150,7 +150,7 @@ class CheckpointManager(ABC):
         self._rejected: set[int] = set()
         self._store.last_save = StepTime(0, self._clock())
         self._store.history = None
-        self._has_failed = self._has_new_spike = False
+        self._has_failed = self._has_new_spike = self._is_volume_error = False
         self._deferred_restore: Restore | None = None
         self._deferred_claim: Callable[[], None] | None = None
         self._commit_seconds = 0.0
@@ -179,6 +179,11 @@ class CheckpointManager(ABC):
     def problem(self) -> CheckpointProblem | None:
         """Why the last save has failed, or None if it has not."""
         return self._store.problem
+
+    @property
+    def has_volume_failed(self) -> bool:
+        """Whether the last save has failed because of the volume, so that the same save may succeed later."""
+        return self._has_failed and self._is_volume_error
 
     def join(self, config: WorkerConfig) -> None:
         """Prepare for a training call. Drafts that were not committed are given up."""
@@ -789,6 +794,7 @@ class CheckpointManager(ABC):
         assert self._config.job_dir is not None
         if isinstance(error, OSError) and error.errno == errno.ECANCELED:  # A stop has a newer state.
             return None
+        self._is_volume_error = isinstance(error, OSError | RejectedError)
         if isinstance(error, OSError):
             message = describe_os_error(error, Volume(self._config.job_dir))
             return CheckpointProblem(step=step, reason=classify_os_error(error), message=message)

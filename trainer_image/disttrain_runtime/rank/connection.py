@@ -126,7 +126,8 @@ class AgentConnection(Connection):
         from disttrain_runtime.config import from_env
         from disttrain_runtime.rank.runtime import RankRuntime
 
-        return RankRuntime(replace(from_env(os.environ), report_fd=self.report_fd), self.heartbeat)
+        config = replace(from_env(os.environ), report_fd=self.report_fd)
+        return RankRuntime(config, self.heartbeat, reporter=self.reporter)
 
 
 _lock = threading.RLock()

@@ -63,6 +63,7 @@ class RankRuntime:
         clock: Callable[[], float] = time.monotonic,
         *,
         prints_failures: bool = False,
+        reporter: Reporter | None = None,
     ) -> None:
         """Create the services.
 
@@ -71,11 +72,12 @@ class RankRuntime:
             heartbeat: Where the rank records its step and phase for the agent.
             clock: Returns monotonic seconds.
             prints_failures: Whether `report_failure` prints the traceback, for callers that exit without raising.
+            reporter: The reporter that the process already has. A second one would not know what the first has sent.
         """
         self.config = config
         self.heartbeat = heartbeat
         self.clock = clock
-        self.reporter = Reporter(config.report_fd, clock)
+        self.reporter = reporter or Reporter(config.report_fd, clock)
         self.checks = RecoveryChecks(self.reporter, require_exact=config.run.require_exact)
         self.sockets: GroupSockets | None = None
         self.stop_requested = False

@@ -279,9 +279,16 @@ class SessionClient(ABC):
     def save_checkpoint(self, saver: CheckpointSaver, request: SaveRequest) -> None:
         """Write a checkpoint with `save_files`. Training waits for all files that `Draft.deferred` has not taken."""
         is_result = request.reason is SaveReason.RESULT
-        with saver.save(request.step, is_finished=is_result, snapshot=request.snapshot) as draft:
-            if draft is not None:
-                self.save_files(draft)
+
+        def write() -> None:
+            with saver.save(request.step, is_finished=is_result, snapshot=request.snapshot) as draft:
+                if draft is not None:
+                    self.save_files(draft)
+
+        if is_result:
+            saver.save_result(request.step, write)
+        else:
+            write()
 
     def repair_checkpoints(self) -> None:  # noqa: B027 - Optional.
         """Write the damaged files again that `StartingPoint.needs_repair` is about."""

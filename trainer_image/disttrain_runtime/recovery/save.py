@@ -28,6 +28,7 @@ from typing import Any
 
 from disttrain_contract.paths import step_dir_name
 from disttrain_contract.stall import Phase
+from disttrain_runtime.checkpoint import space
 from disttrain_runtime.checkpoint.deferred_files import DeferredFiles, ImmediateFiles
 from disttrain_runtime.checkpoint.manager import CheckpointManager
 from disttrain_runtime.checkpoint.manifest import FileEntry
@@ -512,6 +513,30 @@ class CheckpointSaver:
             idle_seconds=min(report.idle_seconds for report in reports),
             stalled_seconds=save.stalled_seconds + time.monotonic() - began,
         )
+
+    def save_result(self, step: int, write: Callable[[], object]) -> bool:
+        """Call `write` until the volume takes the checkpoint, for a limited time, and wait for the commit. Collective.
+
+        No later checkpoint makes up for this one, and the result is lost when the processes end.
+
+        Returns:
+            False if a rank has received SIGTERM while the ranks were waiting for the volume.
+        """
+        checkpoints = self._checkpoints
+        deadline = time.monotonic() + space.get_wait_seconds()
+        while True:
+            write()
+            self.wait()
+            remaining = deadline - time.monotonic()
+            has_failed = self._group.is_rank_zero and checkpoints.has_volume_failed
+            is_missing = has_failed and checkpoints.committed_step != step
+            must_wait, must_stop = self._group.all_reduce_max([is_missing and remaining > 0, self._is_stopping()])
+            if must_stop or not must_wait:
+                return not must_wait
+            if is_missing:
+                logger.warning("the result stays in memory and waits for the volume for another %.0f s", remaining)
+            self._heartbeat.enter(Phase.SAVING)  # In any other phase, the pause would count as a hang.
+            time.sleep(min(space.RETRY_SECONDS, space.get_wait_seconds()))
 
     def check_result(self) -> None:
         """Raise the error of `make_remote_error` on rank zero if the last save has failed in a pod's upload."""

@@ -16,7 +16,7 @@ import pytest
 
 pytest.importorskip("torch")
 
-from disttrain_contract.messages import CheckpointProblem, Restore
+from disttrain_contract.messages import RESULT_NOT_STORED, CheckpointProblem, Restore
 from support.cases import more
 from support.harness.gloo_ranks import USER, Ranks, StepGate
 from support.scenarios.recovery import VOLUME_TASK
@@ -144,11 +144,10 @@ def test_unsaved_result_fails_job(tmp_path: Path, disk: SmallDisk) -> None:
     with start_with_gates(tmp_path, disk.path / "job", 22) as (ranks, (gate,)):
         with gate:
             disk.read_only()
-        assert ranks.wait_for_exit()[0] == 74
-        failure = ranks.reports.failure(0)
-    assert failure.failure_class == "Storage"
-    assert "training finished, but its result (step 24) could not be saved" in failure.message
-    assert "resume from step 20" in failure.message
+        assert ranks.wait_for_exit() == [0, 0], ranks.output()
+    problem = ranks.reports.of(CheckpointProblem)[-1]
+    assert problem.reason == RESULT_NOT_STORED
+    assert "step 24 could not be saved" in problem.message and "resume from step 20" in problem.message
 
 
 @pytest.mark.more

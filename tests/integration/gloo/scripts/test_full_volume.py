@@ -73,10 +73,10 @@ def test_torch_save_makes_room_and_then_waits(tmp_path, resize):
             resize(100)
 
     resize(18)
-    job = create_job(tmp_path, "saves", resume_loops=True)
+    job = create_job(tmp_path, "saves", resume_loops=True, env={"_DISTTRAIN_VOLUME_WAIT_SECONDS": "8"})
     assert job.start(enlarge_during_wait)
     assert "by-file.pt waits" in job.log and "by-path.pt waits" not in job.log
-    assert list_steps(tmp_path) in ([50], [60])  # A loop's last checkpoint does not wait for room.
+    assert list_steps(tmp_path) in ([50], [60])
 
 
 @pytest.mark.more

@@ -4,15 +4,16 @@ from __future__ import annotations
 
 import logging
 import math
-import time
 from collections.abc import Callable, Mapping
+from dataclasses import replace
+from functools import partial
 
+from disttrain_contract.messages import RESULT_NOT_STORED
 from disttrain_contract.stall import Phase
-from disttrain_runtime.checkpoint import space
 from disttrain_runtime.checkpoint.interval import MAX_SAVE_FRACTION
 from disttrain_runtime.checkpoint.sharing import CheckpointFile
 from disttrain_runtime.checkpoint.tensor_source import TensorSource
-from disttrain_runtime.errors import STAYED_FULL, StorageError
+from disttrain_runtime.errors import STAYED_FULL, StorageError, TrainingStopped
 from disttrain_runtime.rank.runtime import RankRuntime
 from disttrain_runtime.recovery.client import SaveReason, SaveRequest
 from disttrain_runtime.recovery.save import CheckpointSaver
@@ -91,17 +92,13 @@ class TaskSaver:
         checkpoints = self._checkpoints
         heartbeat = self._runtime.heartbeat
         step = request.step
-        self._save_when_room(saver, request)
+        has_waited = saver.save_result(step, partial(self._start, saver, request))
         saver.check_result()
         if not self._group.is_rank_zero:
             return
         if checkpoints.committed_step != step:
-            cause = f", because {STAYED_FULL} ({problem})" if (problem := self._describe_full_volume()) else ""
-            start = f"step {checkpoints.committed_step}" if checkpoints.committed_step else "the last checkpoint"
-            raise StorageError(
-                f"training finished, but its result (step {step}) could not be saved{cause}. Make room on the volume "
-                f"and run the job again, and it will resume from {start}"
-            )
+            self._report_lost_result(step, has_waited=has_waited)
+            return
         heartbeat.enter(Phase.SAVING)
         if self._strategy.is_sharded and not self._runtime.config.run.checkpoint.has_directory_per_pod:
             try:  # Other programs need the unsharded model.
@@ -110,20 +107,22 @@ class TaskSaver:
                 logger.warning("the result was saved in shards, but not as one model.safetensors: %s", error)
         checkpoints.finish()
 
-    def _save_when_room(self, saver: CheckpointSaver, request: SaveRequest) -> None:
-        deadline = time.monotonic() + space.get_wait_seconds()
-        while True:
-            self._start(saver, request)
-            saver.wait()
-            remaining = deadline - time.monotonic()
-            is_full = self._checkpoints.committed_step != request.step and self._describe_full_volume()
-            if must_wait := bool(is_full) and remaining > 0:
-                logger.warning("the result stays in memory and waits for room for another %.0f s", remaining)
-            if not self._group.all_reduce_max([must_wait])[0]:
-                return
-            self._runtime.heartbeat.enter(Phase.SAVING)  # In any other phase, the pause would count as a hang.
-            time.sleep(space.RETRY_SECONDS)
-
-    def _describe_full_volume(self) -> str:
-        problem = self._checkpoints.problem
-        return problem.message if problem is not None and problem.reason == "DiskFull" else ""
+    def _report_lost_result(self, step: int, *, has_waited: bool) -> None:
+        """Make the job fail, or restart it if another pod or a later start may be able to save. Rank zero only."""
+        checkpoints, runtime = self._checkpoints, self._runtime
+        if runtime.stop_requested:
+            raise TrainingStopped
+        problem = checkpoints.problem if has_waited else None
+        start = f"step {checkpoints.committed_step}" if checkpoints.committed_step else "the last checkpoint"
+        if problem is not None and problem.reason == "ReadOnly" and runtime.config.report_fd is not None:
+            # A restart could not even claim the volume, whereas `Task.on_end` may still save the model elsewhere.
+            message = f"step {step} could not be saved: {problem.message}. The next job will resume from {start}"
+            runtime.reporter.report_observation(replace(problem, reason=RESULT_NOT_STORED, message=message))
+            return
+        cause = ""
+        if problem is not None and problem.reason == "DiskFull":
+            cause = f", because {STAYED_FULL} ({problem.message})"
+        raise StorageError(
+            f"training finished, but its result (step {step}) could not be saved{cause}. Make room on the volume "
+            f"and run the job again, and it will resume from {start}"
+        )

@@ -168,7 +168,11 @@ class LoopClient(SessionClient):
     @override
     def save_checkpoint(self, saver: CheckpointSaver, request: SaveRequest) -> None:
         build = partial(self._build_files, saver, request)
-        saver.start_save(request.step, request.snapshot, build, is_finished=request.reason is SaveReason.RESULT)
+        write = partial(saver.start_save, request.step, request.snapshot, build)
+        if request.reason is SaveReason.RESULT:
+            saver.save_result(request.step, partial(write, is_finished=True))
+        else:
+            write()
 
     def _build_files(
         self, saver: CheckpointSaver, request: SaveRequest, source: TensorSource
