@@ -54,7 +54,7 @@ class DataParallelInfo:
     Attributes:
         dp_rank: Which slice of each global batch this rank trains on.
         dp_size: Into how many slices a global batch is divided.
-        rng_rank: Ranks with equal values draw equal dropout masks.
+        rng_rank: Ranks with equal values draw equal dropout masks for replicated activations.
         owns_loss: Whether this rank counts the loss and the metrics. It is true on exactly one rank per `dp_rank`.
     """
 

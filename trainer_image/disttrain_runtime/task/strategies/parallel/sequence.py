@@ -22,6 +22,7 @@ from torch.distributed.device_mesh import DeviceMesh
 from torch.distributed.tensor import DTensor, Replicate, Shard
 
 from disttrain_runtime.errors import TaskError
+from disttrain_runtime.task.strategies.parallel.slice_rng import SliceRandomness
 from disttrain_runtime.task.strategies.parallel.tensor_plan import COLUMN, ROW
 
 SEQUENCE_DIM = 1
@@ -29,7 +30,11 @@ _NORMS = (nn.LayerNorm, nn.RMSNorm)
 
 
 def apply_sequence_parallel(
-    chain: Sequence[tuple[str, nn.Module]], plan: Mapping[str, str], mesh: DeviceMesh, is_active: Callable[[], bool]
+    chain: Sequence[tuple[str, nn.Module]],
+    plan: Mapping[str, str],
+    mesh: DeviceMesh,
+    is_active: Callable[[], bool],
+    randomness: SliceRandomness,
 ) -> list[nn.Module]:
     """Shard the positions around each region of blocks. `TensorSharder` shards the layers inside them.
 
@@ -38,6 +43,7 @@ def apply_sequence_parallel(
         plan: `COLUMN` or `ROW` for each layer to shard, by qualified name.
         mesh: The one-dimensional tensor-parallel mesh.
         is_active: Returns whether a pass shards the positions. The reference pass of the check does not.
+        randomness: Gives each rank its own dropout masks for its positions.
 
     Returns:
         The norms of the blocks, of whose gradients each rank computes only its positions' contribution.
@@ -51,6 +57,7 @@ def apply_sequence_parallel(
         if not is_block[index]:
             continue
         norms += list_norms(name, block, plan)
+        randomness.follow_positions(block)
         if index == 0 or not is_block[index - 1]:
             block.register_forward_pre_hook(partial(_shard_input, name, mesh, is_active))
         if index + 1 == len(chain) or not is_block[index + 1]:

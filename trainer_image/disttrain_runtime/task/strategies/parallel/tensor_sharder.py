@@ -13,11 +13,13 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Sequence
+from contextlib import ExitStack, suppress
 from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
 import torch
+import torch.distributed as dist
 from torch import Tensor, nn
 from torch.distributed.device_mesh import DeviceMesh
 from torch.distributed.tensor import DTensor, Partial, Replicate, Shard, distribute_tensor
@@ -28,6 +30,7 @@ from disttrain_runtime.task import Task
 from disttrain_runtime.task.strategies.blocks import get_layer_chain
 from disttrain_runtime.task.strategies.parallel.sequence import SEQUENCE_DIM, apply_sequence_parallel
 from disttrain_runtime.task.strategies.parallel.shard import ModelShard
+from disttrain_runtime.task.strategies.parallel.slice_rng import SliceRandomness
 from disttrain_runtime.task.strategies.parallel.tensor_plan import (
     COLUMN,
     GATHERED_COLUMN,
@@ -43,9 +46,11 @@ from disttrain_runtime.task.strategies.parallel.trial_pass import (
     TrialPassError,
     TrialResult,
     find_difference,
+    has_half_precision,
     run_trial_pass,
 )
 from disttrain_runtime.task.strategies.precision import Precision
+from disttrain_runtime.task.strategies.trials import is_different, make_sketch
 from disttrain_runtime.torch_compat.modules import get_parameter_table
 
 logger = logging.getLogger(__name__)
@@ -62,6 +67,17 @@ class _Finding:
     difference: str = ""
 
 
+class _InputSketches:
+    """A hook that collects the inputs of layers."""
+
+    def __init__(self) -> None:
+        self.sketches: list[Tensor] = []
+
+    def __call__(self, layer: nn.Module, args: tuple[Any, ...]) -> None:
+        if args[0].is_floating_point():
+            self.sketches.append(make_sketch(args[0]))
+
+
 class TensorSharder:
     """Applies tensor parallelism for the tensor-parallel, FSDP and pipeline plans.
 
@@ -73,8 +89,11 @@ class TensorSharder:
         TaskError: The task's model cannot be sharded.
     """
 
+    _mesh: DeviceMesh
+
     def __init__(self, task: Task, options: Parallelism) -> None:
         self._ranks = options.tensor
+        self._randomness = SliceRandomness()
         self._is_sequence_parallel = options.sequence
         can_shard_tied = options.stages == 1 and not options.sequence
         self.plan = resolve_tensor_plan(task.model, task.tensor_plan, options.tensor, can_shard_tied=can_shard_tied)
@@ -93,10 +112,14 @@ class TensorSharder:
             mesh: The tensor-parallel ranks.
             within: Only layers inside these modules are sharded.
         """
-        layers = {model.get_submodule(n): style for n, style in self.plan.styles.items() if is_within(n, within)}
+        styles = {name: style for name, style in self.plan.styles.items() if is_within(name, within)}
+        layers = {model.get_submodule(name): style for name, style in styles.items()}
+        self._mesh = mesh
+        randomness = self._randomness
+        randomness.follow_pairs(model, styles, mesh)
         if self._is_sequence_parallel:
             chain = [(name, layer) for name, layer in get_layer_chain(model) if is_within(name, within)]
-            norms = apply_sequence_parallel(chain, self.plan.styles, mesh, lambda: not self.is_gathering)
+            norms = apply_sequence_parallel(chain, self.plan.styles, mesh, lambda: not self.is_gathering, randomness)
             layers |= dict.fromkeys(norms, SUMMED_GRADIENTS)
         _distribute_parameters({layer: style for layer, style in layers.items() if style != SUMMED_GRADIENTS}, mesh)
         for layer, style in layers.items():
@@ -114,7 +137,7 @@ class TensorSharder:
         """Compare the outputs and gradients of both modes. Collective.
 
         Training continues in gathering mode if they cannot be compared, or if they differ and the task did not name
-        the layers.
+        the layers. It also does if the slices cannot get their own dropout masks.
 
         Args:
             shard: The sharded model.
@@ -126,7 +149,8 @@ class TensorSharder:
         """
         if {COLUMN, ROW}.isdisjoint(self.plan.styles.values()):
             return
-        finding = self._compare_modes(shard, precision, prepare(True), training=True)
+        parts = prepare(True)
+        finding = self._compare_modes(shard, precision, parts, training=True)
         if finding.obstacle:
             finding = self._compare_modes(shard, precision, prepare(False), training=False)
         self._set_gathering(shard.model, finding != _Finding())
@@ -150,6 +174,9 @@ class TensorSharder:
                 f"Task: tensor_plan changes what the model computes: {finding.difference}. The code between a "
                 f"{COLUMN!r} layer and its {ROW!r} layer must treat features or attention heads independently. {advice}"
             )
+        if not self.is_gathering:
+            finding = self._separate_random_numbers(shard, precision, parts)
+            self._set_gathering(shard.model, finding != _Finding())
         # If the model also fails in training, the first step reports that with its traceback.
         if self.is_gathering:
             logger.warning(
@@ -185,6 +212,36 @@ class TensorSharder:
             is_random = bool(compare(run(is_gathering=True, seed=1), expected))
             if shard.group.all_reduce_max([is_random])[0]:
                 return _Finding(obstacle="the model draws random numbers")
+        return finding
+
+    def _separate_random_numbers(self, shard: ModelShard, precision: Precision, parts: Sequence[TrialPart]) -> _Finding:
+        """Give each slice its own random numbers if the model draws any there, and check the result. Collective."""
+        randomness = self._randomness
+        run = partial(run_trial_pass, shard, precision, parts, training=True, has_dropout=True)
+        replicated: list[Tensor] = []
+        sliced_styles = (ROW, SUMMED_GRADIENTS, COLUMN) if self._is_sequence_parallel else (ROW, SUMMED_GRADIENTS)
+        randomness.is_enabled = randomness.is_probing = True
+        with suppress(TrialPassError), ExitStack() as hooks, torch.compiler.set_stance("force_eager"):
+            record = _InputSketches()
+            for layer in (shard.model.get_submodule(n) for n, s in self.plan.styles.items() if s not in sliced_styles):
+                hooks.enter_context(layer.register_forward_pre_hook(record, prepend=True))
+            replicated = run().outputs + record.sketches
+        has_failed, has_drawn = shard.group.all_reduce_max([not replicated, randomness.has_drawn])
+        randomness.is_probing, randomness.is_enabled = False, bool(has_drawn)
+        if not has_drawn:
+            return _Finding()
+        finding = _Finding(obstacle="a trial with dropout has failed") if has_failed else _Finding()
+        for sketch in () if has_failed else replicated:
+            largest = sketch.clone()
+            dist.all_reduce(largest, dist.ReduceOp.MAX, self._mesh.get_group())
+            if is_different(sketch, largest, is_half=has_half_precision(shard, precision)):
+                finding = _Finding(difference="the dropout masks of the slices would reach a replicated activation")
+        try:
+            run()  # A model that is compiled as one graph cannot switch its generator.
+        except TrialPassError as error:
+            finding = _Finding(obstacle=str(error))
+        finding = _agree(shard, finding)
+        randomness.is_enabled = finding == _Finding()
         return finding
 
     def _set_gathering(self, model: nn.Module, is_gathering: bool) -> None:

@@ -10,7 +10,7 @@ from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 from torch.distributed.fsdp import FSDPModule
 
 from disttrain_contract.failures import FailureClass
@@ -53,11 +53,18 @@ class TrialResult(NamedTuple):
 
 
 def run_trial_pass(
-    shard: ModelShard, precision: Precision, parts: Sequence[TrialPart], *, training: bool, seed: int = 0
+    shard: ModelShard,
+    precision: Precision,
+    parts: Sequence[TrialPart],
+    *,
+    training: bool,
+    seed: int = 0,
+    has_dropout: bool = False,
 ) -> TrialResult:
-    """Differentiate a fixed random projection of the outputs, without dropout layers. Collective within a stage.
+    """Differentiate a fixed random projection of the outputs. Collective within a stage.
 
     Parameters that are all zero get other values meanwhile, because they would hide the gradients before them.
+    Dropout layers are off unless `has_dropout` is set.
 
     Raises:
         TrialPassError: The pass failed for a reason in the model's code.
@@ -69,9 +76,7 @@ def run_trial_pass(
         reseed(seed, RngStream.MODEL, 0, 0)
         for param in zeros:
             param.copy_(torch.linspace(0, param.numel(), param.numel()).sin().view(param.shape) * _PERTURBATION)
-        if not training:
-            model.eval()
-        disable_dropout(model)
+        _set_modes(model, training=training, has_dropout=has_dropout)
         result = _differentiate_outputs(shard, precision, parts)
     except Exception as error:
         failure = classify_failure(error)
@@ -93,9 +98,21 @@ def run_trial_pass(
     return result
 
 
+def _set_modes(model: nn.Module, *, training: bool, has_dropout: bool) -> None:
+    if not training:
+        model.eval()
+    if not has_dropout:
+        disable_dropout(model)
+
+
+def has_half_precision(shard: ModelShard, precision: Precision) -> bool:
+    """Return whether a pass computes with fewer than 32 bits."""
+    return precision.dtype is not None or any(param.element_size() < 4 for param in shard.model.parameters())
+
+
 def find_difference(actual: TrialResult, expected: TrialResult, shard: ModelShard, precision: Precision) -> str | None:
     """Describe a difference on this rank that rounding does not explain."""
-    is_half = precision.dtype is not None or any(param.element_size() < 4 for param in shard.model.parameters())
+    is_half = has_half_precision(shard, precision)
     if actual.shapes != expected.shapes:
         return "its outputs have another shape"
     if any(is_different(*pair, is_half=is_half) for pair in zip(actual.outputs, expected.outputs, strict=True)):

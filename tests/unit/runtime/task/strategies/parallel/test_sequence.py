@@ -66,5 +66,5 @@ def test_unsupported_block_is_rejected(block: nn.Module, plan: dict[str, str], m
 
 def test_stage_without_sharded_layers_is_unchanged() -> None:
     layer = nn.Linear(4, 4)
-    apply_sequence_parallel([("0", layer)], PLAN, None, bool)  # type: ignore[arg-type]
+    apply_sequence_parallel([("0", layer)], PLAN, None, bool, None)  # type: ignore[arg-type]
     assert not layer._forward_pre_hooks

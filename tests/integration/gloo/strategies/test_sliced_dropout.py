@@ -1,0 +1,31 @@
+"""Tensor-parallel ranks draw different dropout masks for their slices, and equal ones for what they replicate."""
+
+import pytest
+
+pytest.importorskip("torch")
+
+from support.harness.gloo_group import run_on_ranks
+from support.scenarios.sliced_dropout import record_draws
+
+pytestmark = [pytest.mark.torch, pytest.mark.timeout(240)]
+
+
+def list_shared(first, second):
+    return {name for name in first if first[name] == second[name]}
+
+
+def test_only_replicated_regions_share_their_draws():
+    first, second = run_on_ranks(2, record_draws, ["tensor", "checkpointing", "sequence", "late"])
+    assert list_shared(first["tensor"], second["tensor"]) == {"residual", "samples", "weights"}
+    assert list_shared(first["sequence"], second["sequence"]) == {"samples", "weights"}
+    assert len({tuple(mask) for rank in (first, second) for mask in rank["tensor"]["features"]}) == 8
+    assert first["checkpointing"]["weights"] == first["tensor"]["weights"]
+    # The layers of this model exchange all features, so each rank draws the whole mask.
+    assert first["late"] == second["late"]
+    assert len(first["late"]["features"][0]) == 2 * len(first["tensor"]["features"][0])
+
+
+@pytest.mark.more
+def test_stages_of_a_pipeline_do_the_same():
+    first, second, third, fourth = (each["pipeline"] for each in run_on_ranks(4, record_draws, ["pipeline"]))
+    assert list_shared(first, second) == list_shared(third, fourth) == {"residual", "samples", "weights"}
