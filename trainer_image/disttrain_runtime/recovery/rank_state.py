@@ -29,6 +29,8 @@ _PYTHON_STATE = struct.Struct("=625Id")
 _NUMPY_STATE = struct.Struct("=2496sqqd")
 """The Mersenne Twister's words, its position (-1 for no state), and whether and which normal variate is cached."""
 _LENGTH = struct.Struct("=q")
+USED_IMPORTS: set[str] = set()
+"""The lazily imported modules whose seeds the generators have got so far. See `tracking.import_seeds`."""
 
 
 def to_bytes(tensor: Tensor) -> bytes:
@@ -67,12 +69,14 @@ def capture_rng() -> bytes:
         numpy = _NUMPY_STATE.pack(state[1].tobytes(), *state[2:])
     gpus = _list_gpus() if torch.cuda.is_initialized() else ()  # type: ignore[no-untyped-call]
     cuda = b"".join(to_bytes(torch.cuda.get_rng_state(index)) for index in gpus)
-    return join_parts(python, numpy, to_bytes(torch.get_rng_state()), cuda)
+    return join_parts(python, numpy, to_bytes(torch.get_rng_state()), cuda, *map(str.encode, sorted(USED_IMPORTS)))
 
 
 def restore_rng(data: bytes) -> None:
     """Set the global generators to a result of `capture_rng`, in any process."""
-    python, numpy, cpu, cuda = split_parts(data)
+    python, numpy, cpu, cuda, *imports = split_parts(data)
+    USED_IMPORTS.clear()
+    USED_IMPORTS.update(map(bytes.decode, imports))
     *words, variate = _PYTHON_STATE.unpack(python)
     random.setstate((3, tuple(words), None if math.isnan(variate) else variate))
     keys, position, *cached = _NUMPY_STATE.unpack(numpy)

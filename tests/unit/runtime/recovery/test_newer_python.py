@@ -3,12 +3,16 @@
 import importlib
 import inspect
 import os
+import random
 import sys
 from types import MappingProxyType, SimpleNamespace
 
+import numpy as np
 import pytest
 import torch
 
+from disttrain_runtime.recovery.rank_state import USED_IMPORTS, capture_rng, restore_rng
+from disttrain_runtime.recovery.tracking import import_seeds
 from disttrain_runtime.recovery.tracking.encoding import Encoded
 from disttrain_runtime.recovery.tracking.tracker import StateRoots, StateTracker
 from disttrain_runtime.training_calls.loop_common.roots import search_objects
@@ -193,14 +197,16 @@ def start(tmp_path, monkeypatch):
     (tmp_path / "tally.py").write_text("seen = []\ndef add():\n    seen.append(1)\n")
 
     def forget():
+        import_seeds._effects.clear()
+        USED_IMPORTS.clear()
         for name in ("tally", "lazy_script", "noisy", "counts", "counts.tally"):
             sys.modules.pop(name, None)
 
-    def start(source):
+    def start(source, *, is_tracked=True):
         forget()
         (tmp_path / "lazy_script.py").write_text(source)
         step = importlib.import_module("lazy_script").step
-        return step, track(step)
+        return step, track(step) if is_tracked else None
 
     yield start
     forget()
@@ -237,6 +243,38 @@ def test_state_in_a_lazy_submodule_is_tracked(start, tmp_path):
     step, tracker = start("lazy import counts.tally\ndef step(): counts.tally.seen.append(1)\n")
     step()
     assert "counts.tally.seen" in encode(tracker)
+
+
+SEEDS = "random.seed(1)\nnumpy.random.seed(2)\ntorch.manual_seed(3)\ntable = torch.rand(2)"
+
+
+@pytest.mark.parametrize(
+    ("body", "statement", "use"),
+    [
+        (SEEDS, "import noisy", "number >= 2 and noisy.table"),
+        (SEEDS, "from noisy import table, other", "number == 9 and table, number >= 2 and other"),
+        ("torch.manual_seed(0)", "from noisy import other", "number >= 2 and other"),
+        ("table = torch.rand(2)", "import noisy", "noisy.table"),
+    ],
+    ids=["module", "two names", "same seed", "draws"],
+)
+def test_lazy_import_changes_the_generators_at_its_first_use(start, tmp_path, body, statement, use):
+    (tmp_path / "noisy.py").write_text(f"import numpy, random, torch\nother = 1\n{body}\n")
+
+    def begin(**options):
+        random.seed(0), np.random.seed(0), torch.manual_seed(0)
+        step, _ = start(f"lazy {statement}\ndef step(number):\n    return {use}\n", **options)
+        return lambda number: (step(number), random.random(), np.random.rand(), torch.rand(1).item())[1:]
+
+    expected = list(map(begin(is_tracked=False), range(5)))
+    step, states = begin(), []
+    for number in range(5):
+        states.append(capture_rng())
+        assert step(number) == expected[number]
+    for restored in (1, 3):
+        step = begin()
+        restore_rng(states[restored])
+        assert list(map(step, range(restored, 5))) == expected[restored:]
 
 
 def test_lazy_import_that_the_script_never_reaches_has_no_effect(start, tmp_path):

@@ -15,7 +15,7 @@ from collections.abc import Callable, Collection, Iterable, MutableMapping
 from functools import partial
 from typing import Any
 
-from disttrain_runtime.recovery.rank_state import preserve_rng
+from disttrain_runtime.recovery.tracking import import_seeds
 
 _LAZY_IMPORT = getattr(types, "LazyImportType", None)
 _LOADS = frozenset({"LOAD_GLOBAL", "LOAD_NAME"})
@@ -27,7 +27,17 @@ def resolve(variables: MutableMapping[str, Any], names: Iterable[str]) -> None:
     for name in names:
         value: Any = variables.get(name)
         if type(value) is _LAZY_IMPORT:
-            variables[name] = _try_import(value, value.resolve)
+            resolved = _try_import(value, _read_target(value), value.resolve)
+            if import_seeds.has_effects():  # The script may first use another name from the same module.
+                for other, placeholder in list(variables.items()):
+                    if type(placeholder) is _LAZY_IMPORT:
+                        import_seeds.add_use(variables, other, _read_target(placeholder))
+            variables[name] = resolved
+
+
+def _read_target(placeholder: object) -> str:
+    """Return the dotted name of a lazy import, for which it has no attribute."""
+    return repr(placeholder).partition("'")[2].rpartition("'")[0]
 
 
 def resolve_attributes(module: types.ModuleType, names: Collection[str]) -> None:
@@ -35,15 +45,16 @@ def resolve_attributes(module: types.ModuleType, names: Collection[str]) -> None
     resolve(vars(module), names)
     for name in names:
         if (submodule := f"{module.__name__}.{name}") in getattr(sys, "lazy_modules", ()) and name not in vars(module):
-            _try_import(submodule, partial(importlib.import_module, submodule))
+            _try_import(submodule, submodule, partial(importlib.import_module, submodule))
+            import_seeds.add_use(vars(module), name, submodule)
 
 
-def _try_import(placeholder: object, load: Callable[[], object]) -> object:
-    """The script may never reach the use of an import, so neither its errors nor its random draws may show."""
+def _try_import(placeholder: object, target: str, load: Callable[[], object]) -> object:
+    """The script may never reach the use of an import, so neither its errors nor its random draws may show before."""
     if placeholder in _failed:
         return placeholder
     try:
-        with preserve_rng():
+        with import_seeds.postpone_effect(target):
             return load()
     except (Exception, SystemExit):
         _failed.add(placeholder)
