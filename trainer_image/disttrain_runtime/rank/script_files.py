@@ -40,6 +40,9 @@ class ScriptFiles:
     def put_back_cleared_files(self) -> None:
         """Put these files back. No rank may run the script's code meanwhile."""
 
+    def rewind_cleared_files(self, state: str) -> None:
+        """Take out of them what was written after a result of `capture`. All ranks must have put them back."""
+
     def restore(self, state: str) -> FileLosses:
         """Continue from a result of `capture`, which is empty if there is none, and describe the losses as nouns."""
         return FileLosses()

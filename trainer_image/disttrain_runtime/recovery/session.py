@@ -481,13 +481,19 @@ class TrainingSession:
         if is_built and not self.group.all_reduce_max([has_replaced_frozen_weights()])[0]:
             self._state.record_frozen()
 
-    def put_back_files(self) -> None:
-        """Put back the output of training that the script has cleared on its way to the restored step. Collective."""
+    def put_back_files(self, file_mark: str = "") -> None:
+        """Put back the output of training that the script has cleared on its way to the restored step. Collective.
+
+        Until the state's `file_mark` is given, the files also have the output of the lost steps.
+        """
         if isinstance(self._restorer.start, Fresh | FromScript):
             return
         if self.group.all_reduce_max([script_files.current.has_cleared_files()])[0]:
             script_files.current.put_back_cleared_files()
             self.group.barrier()
+            if file_mark:
+                script_files.current.rewind_cleared_files(file_mark)
+                self.group.barrier()
 
     def restore(self) -> None:
         """Have the client load its state, add the optimizers and the tracked state, and check all of it. Collective.
@@ -501,7 +507,7 @@ class TrainingSession:
             self.checks.add_not_restored(lost, kind=Deviation.CHOSEN)
         if not self._has_restored_files:
             self._has_restored_files = True
-            self.put_back_files()
+            self.put_back_files(self._state.restored_file_mark)
             losses = script_files.current.restore(self._state.restored_file_mark)
             for description in losses.certain:
                 self.checks.add_not_restored(description)

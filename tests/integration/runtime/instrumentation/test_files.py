@@ -77,6 +77,8 @@ class Job:
             if WATCHER.has_cleared_files():
                 WATCHER.put_back_cleared_files()
             action(self.out)
+        if start and WATCHER.has_cleared_files():
+            WATCHER.rewind_cleared_files(seen.states[start])
         losses = WATCHER.restore(seen.states.get(start, ""))
         seen.certain += losses.certain
         seen.possible += losses.possible
@@ -376,10 +378,75 @@ def test_flags_do_not_come_back_with_their_folder(job):
     assert not job.run(save, 3, 3, lambda out: shutil.rmtree(out)) and list(read_tree(job.out)) == ["best.pt"]
 
 
-def test_log_that_set_up_rewrites_only_grows(job):
+def test_log_that_set_up_rewrites_gets_its_earlier_contents(job):
     job.run(append_row, 0, 3)
     assert not job.run(append_row, 3, 4, lambda out: (out / "appended.csv").write_text("1\nother\n"))
-    assert (job.out / "appended.csv").read_text().split() == ["1", "other", *"234"]
+    assert (job.out / "appended.csv").read_text().split() == [*"1234"]
+    assert [file.read_text() for file in job.folder.glob("**/replaced-*/**/appended.csv")] == ["1\nother\n"]
+
+
+def test_log_to_which_set_up_only_adds_is_left_alone(job):
+    def set_up(out):
+        (out / "appended.csv").write_text((out / "appended.csv").read_text() + "again\n")
+
+    job.run(append_row, 0, 3)
+    append_row(job.out, 777)
+    assert not job.run(append_row, 3, 4, set_up)
+    assert (job.out / "appended.csv").read_text().split() == [*"123", "777", "again", "4"]
+
+
+def write_header(out):
+    (out / "appended.csv").write_text(f"start-{time.monotonic_ns()}\n")
+
+
+@pytest.mark.parametrize("first_row", [1, 4, 5])
+@pytest.mark.parametrize("is_removed", [False, True])
+def test_emptied_log_has_the_rows_of_one_training(job, first_row, is_removed):
+    def set_up(out):
+        (out / "appended.csv").unlink(missing_ok=True) if is_removed else write_header(out)
+
+    def save(out, step):
+        if step >= first_row:
+            if not (out / "appended.csv").exists():
+                with (out / "appended.csv").open("a") as file:
+                    print("start", file=file)
+            append_row(out, step)
+
+    for start, stop in ((0, 5), (3, 3), (3, 8), (6, 9)):
+        assert not job.run(save, start, stop, set_up)
+    header, *rows = (job.out / "appended.csv").read_text().split()
+    assert header.startswith("start") and rows == list(map(str, range(first_row, 10)))
+    assert job.seen.certain == job.seen.possible == [] and not list(job.folder.rglob("last-versions"))
+
+
+def test_log_of_several_calls_has_the_rows_of_one_training(job):
+    def run(*spans):
+        write_header(job.out)
+        for states, span in zip(job.seen.calls, spans, strict=False):
+            job.seen.states = states
+            job.train(append_row, *span, call_id=len(states) + 1)
+            append_row(job.out, 0)
+
+    job.seen.calls = [{}, {}]
+    for spans in ([(0, 3), (0, 5)], [(3, 3), (3, 6)]):
+        assert not job.start(partial(run, *spans))
+    assert (job.out / "appended.csv").read_text().split()[1:] == [*"1230", *"1234560"]
+
+
+@pytest.mark.parametrize(("first_entry", "padding"), [(1, 0), (4, 0), (1, 300_000)])
+def test_reset_file_that_training_updates_returns_to_the_restored_step(job, first_entry, padding):
+    def save(out, step):
+        if step >= first_entry:
+            entries = json.loads((out / "history.json").read_text())
+            (out / "history.json").write_text(json.dumps([*entries, step]) + " " * padding)
+
+    for start, stop in ((0, 5), (3, 8), (6, 9)):
+        assert not job.run(save, start, stop, lambda out: (out / "history.json").write_text("[]"))
+    if padding:
+        assert "history.json" in job.seen.certain[0]
+    else:
+        assert json.loads((job.out / "history.json").read_text()) == list(range(first_entry, 10))
+        assert job.seen.certain == job.seen.possible == []
 
 
 def test_other_program_writes_while_folder_is_cleared(job):
@@ -390,7 +457,8 @@ def test_other_program_writes_while_folder_is_cleared(job):
         subprocess.run("echo other > appended.csv", shell=True, cwd=out, check=True)
 
     assert not job.run(append_row, 0, 3) and not job.run(append_row, 3, 4, set_up)
-    assert (job.out / "appended.csv").read_text().split() == ["other", *"1234"]
+    assert (job.out / "appended.csv").read_text().split() == [*"1234"]
+    assert [path.read_text() for path in job.folder.glob("**/replaced-*/**/appended.csv")] == ["other\n"]
     assert [path.read_text() for path in job.folder.rglob("notes.txt")] == ["early\n"]
 
 
@@ -482,6 +550,32 @@ def test_rows_that_set_up_removes_from_a_database_are_a_loss(job, journal_mode, 
 
     assert not job.run(save, 0, 3, set_up) and not job.run(save, 3, 6, set_up)
     assert ["losses #1.db" in each for each in job.seen.certain] == [True] * is_lost
+
+
+@pytest.mark.parametrize("journal_mode", ["delete", "wal"])
+@pytest.mark.parametrize(
+    ("reset", "update", "is_lost"),
+    [
+        ("replace into t values ('1', null, random()), ('2', null, random())", "a = {0} where key = '{0}'", True),
+        ("replace into t values ('total', 0, null)", "a = a + {0}", True),
+        ("insert or ignore into t values ('1', null, 0), ('2', null, 0)", "a = {0} where key = '{0}'", False),
+        ("replace into t values ('run', 'running', null)", "a = 'failed', b = {0}", False),
+    ],
+)
+def test_values_that_set_up_resets_in_a_database_are_a_loss(job, journal_mode, reset, update, is_lost):
+    held = []
+
+    def set_up(out):
+        held.append(sqlite3.connect(out / "losses.db", isolation_level=None))
+        create = "create table if not exists t(key text primary key, a, b)"
+        held[0].executescript(f"pragma journal_mode = {journal_mode}; {create}; {reset}")
+
+    def save(_, step):
+        time.sleep(0.02)  # The times of files are coarse.
+        held[0].execute(f"update t set {update.format(step)}")
+
+    assert not job.run(save, 0, 3, set_up) and not job.run(save, 3, 6, set_up)
+    assert ["losses.db" in each for each in job.seen.certain] == [True] * is_lost
 
 
 @pytest.mark.parametrize(

@@ -55,9 +55,14 @@ def keep(path: Path, backup: Path, *, is_overwritten: bool, reserve: int, is_per
 
 def keep_replaced(path: Path, *, is_overwritten: bool) -> bool:
     """Keep a file for good before a recovery lets it be replaced, and return whether its contents are safe."""
-    kept = locate(get_archive("replaced", journal.get_group()), str(path))
+    kept = locate_replaced(str(path))
     is_empty = journal.read_version(path).startswith("0-")
     return is_empty or keep(path, kept, is_overwritten=is_overwritten, reserve=0, is_permanent=True)
+
+
+def locate_replaced(path: str) -> Path:
+    """Return the place in which `keep_replaced` keeps a file during this incarnation."""
+    return locate(get_archive("replaced", journal.get_group()), path)
 
 
 def put_back(backup: Path, path: Path) -> None:

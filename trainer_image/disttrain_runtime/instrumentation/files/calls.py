@@ -119,6 +119,8 @@ def report_write(path: str, action: journal.Action = "write", *, is_in_place: bo
 
 def _report_read(file: Any, directory_fd: int | None = None) -> None:
     WATCHER.cleared.note_read_name(file)
+    if WATCHER.set_up_files.may_contain(file):
+        WATCHER.set_up_files.note_read(resolve(file, directory_fd))
     if WATCHER.cleared.is_watching and input_files.may_be_settings(file) and (path := resolve(file, directory_fd)):
         input_files.note_read(file, path)
     if (RECORDER.on_read is not None or WATCHER.cleared.is_repeated) and (path := resolve(file, directory_fd)):

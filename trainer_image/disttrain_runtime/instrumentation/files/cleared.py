@@ -10,6 +10,7 @@ After a restart, this script would delete the samples and the log of the steps t
 
 A file is kept before the script changes it, and leaves the archive only when it is back in place. The first version in
 the archive wins, so any start may be killed. All ranks share the archive, because each may clear the same folder.
+`rewind` then takes the output of the lost steps out of the files that are back.
 """
 
 from __future__ import annotations
@@ -17,15 +18,14 @@ from __future__ import annotations
 import fcntl
 import filecmp
 import hashlib
-import io
 import logging
 import os
 import re
 import shutil
 import subprocess
 import time
-from collections import Counter, deque
-from collections.abc import Iterator
+from collections import deque
+from collections.abc import Iterator, Mapping
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import Any
@@ -33,9 +33,10 @@ from typing import Any
 from disttrain_contract import env, paths
 from disttrain_runtime.checkpoint.locks import file_lock
 from disttrain_runtime.instrumentation import records
-from disttrain_runtime.instrumentation.files import backups, databases, journal
+from disttrain_runtime.instrumentation.files import backups, databases, journal, rewind, set_up_files
 from disttrain_runtime.instrumentation.files.history import Change, FileHistory, Position
 from disttrain_runtime.instrumentation.files.logs import TABLES, OpenLogs
+from disttrain_runtime.instrumentation.files.lost_rows import Mark, read_mark
 from disttrain_runtime.instrumentation.files.recorder import MAX_FILES, RECORDER
 from disttrain_runtime.instrumentation.files.refusals import handles_taken_name
 from disttrain_runtime.instrumentation.set_up.record import ProgramStart, SetUpRecord
@@ -90,8 +91,12 @@ class ClearedFiles:
         self._read_names: deque[str] = deque(maxlen=MAX_FILES)
         self._native: set[str] = set()
         """The files in which a library may change anything, such as a database."""
-        self._row_counts: dict[str, dict[str, int]] = {}
-        """The rows of the databases that training has written, from before the set-up could change them."""
+        self._databases: dict[str, databases.Summary | None] = {}
+        """The databases that training has written, from before the set-up could change them."""
+        self._returned: set[str] = set()
+        """The files, other than logs, that this rank has reset and has then given their last version."""
+        self._moved_ends: set[str] = set()
+        """The files whose length a recovery may have changed while the script has them open."""
 
     # The set-up
 
@@ -101,7 +106,7 @@ class ClearedFiles:
         self._start, self._earlier = start, start.record if start is not None else self._earlier
         self.obstacle = self._earlier.obstacle
         self._written, self._read, self._native = {}, set(), set()
-        self._row_counts = {}
+        self._databases = {}
         self.began = time.time()  # noqa: TID251 - it is compared with the times of files
         self.is_watching, self._is_first_call = True, not num_calls
         if start is None:
@@ -126,13 +131,14 @@ class ClearedFiles:
         """Whether the latest set-up has read a file that was last changed during training."""
         return bool(self._read)
 
+    @guarded(Feature.OUTPUT_FOLDERS)
     def note_native_file(self, path: str) -> None:
         """Note that a library opens a file for changes that cannot be seen."""
         if not self.is_watching or path in self._native or len(self._native) >= MAX_FILES:
             return
         self._native.add(path)
         if self.is_repeated and _may_be_output(path) and (self.is_result(path) or self.is_from_training(f"{path}-wal")):
-            self._row_counts[path] = databases.count_rows(path) or {}
+            self._databases[path] = databases.summarize(path)
 
     def note_read_name(self, file: object) -> None:
         """Note the name of a file that any code of the set-up reads. This is cheap enough for a scan of a dataset."""
@@ -246,6 +252,9 @@ class ClearedFiles:
         """Find the files that the set-up has changed in a way that can be neither seen nor undone."""
         if is_volume_hanging():
             return
+        for path in () if self.is_repeated else filter(_may_be_output, self._native):
+            if self._is_modified(path) or self._is_modified(f"{path}-wal"):
+                databases.record_initial_values(path)
         held = _list_written_descriptors() - {*self._logs.list_streams().values()}
         self._native = {path for path in self._native | held if _may_be_output(path) and self._is_modified(path)}
         if self._native and self._is_first_call:
@@ -280,6 +289,10 @@ class ClearedFiles:
         del saved.periods[1:-_MAX_PERIODS]
         self._start.save()
 
+    def list_written(self) -> list[str]:
+        """Return the files that the latest set-up has written."""
+        return list(self._written)
+
     def _read_versions(self) -> None:
         self._written = {p: journal.read_version(p) if v is None else v for p, v in list(self._written.items())}
 
@@ -290,6 +303,11 @@ class ClearedFiles:
         files = list_files(_get_archive()) if self._may_have_archive else ()
         return [os.sep + str(file.relative_to(_get_archive())) for file in files]
 
+    @property
+    def has_files(self) -> bool:
+        """Whether `put_back` or `rewind` has anything to do."""
+        return bool(self._returned or self.list_kept() or (self._may_have_archive and rewind.list_versions()))
+
     @guarded(Feature.OUTPUT_FOLDERS)
     def put_back(self) -> None:
         """Return the files of the archive whose names are free, the logs, and the files that this rank has reset."""
@@ -299,7 +317,10 @@ class ClearedFiles:
             kept = self.list_kept()
             for path in [path for path in kept if not os.path.lexists(path) and self._is_missed(path)]:
                 with suppress(OSError):
-                    backups.put_back(_locate(path), Path(path))
+                    if self._history.find_writes(path) is Change.APPENDED and not _locate(path).is_symlink():
+                        rewind.add_version(path, _locate(path))
+                    else:
+                        backups.put_back(_locate(path), Path(path))
             for path in filter(os.path.lexists, kept):
                 with suppress(OSError):
                     is_same = journal.read_version(path) == journal.read_version(_locate(path))
@@ -308,10 +329,41 @@ class ClearedFiles:
                         _locate(path).unlink(missing_ok=True)
                         self._reset.discard(reset.get(path, ""))  # The start of an epoch may empty it once more.
                         self._native.discard(path)
+            for path, version in rewind.list_versions().items():
+                try:
+                    rewind.put_back(path, version)
+                except OSError:
+                    self.lost.append(path)
+                self._moved_ends.add(path)
+        self._moved_ends.update(reset)
+        self._seek_ends()
+
+    @guarded(Feature.OUTPUT_FOLDERS)
+    def rewind(self, ends: Mapping[str, Mark], others: set_up_files.Records) -> None:
+        """Return the files that are back to the restored step, given the ends of its logs and its other records."""
+        with suppress(OSError), lock_archive():
+            versions = rewind.list_versions()
+            for path in {*versions, *self._returned}:
+                try:
+                    if path in versions and path in ends:
+                        rewind.cut(path, versions[path], ends[path])
+                    elif path in others and not set_up_files.restore_contents(path, *others[path]):
+                        self.lost.append(path)
+                except OSError:
+                    self.lost.append(path)
+
+    def _seek_ends(self) -> None:
         for stream, path in self._logs.list_streams().items():
-            if path in reset:
+            if path in self._moved_ends:
                 with suppress(OSError, ValueError):
                     stream.seek(0, os.SEEK_END)
+
+    def discard_last_versions(self) -> None:
+        """Delete what `rewind` needs, because restored training has made a step."""
+        if self._moved_ends:
+            run_or_defer(rewind.discard_versions)
+        self._returned.clear()
+        self._moved_ends.clear()
 
     def _is_missed(self, path: str) -> bool:
         """Return whether training needs a removed file back."""
@@ -334,8 +386,13 @@ class ClearedFiles:
         if filecmp.cmp(kept, path, shallow=False):
             return True
         if writes is Change.APPENDED:
-            _append_missing_rows(kept, path)
-            return True
+            if (end := read_mark(str(kept))) and read_mark(str(path), end[0]) == end:  # The set-up has only added rows.
+                return True
+            if is_safe := backups.keep_replaced(path, is_overwritten=True):
+                rewind.add_version(str(path), kept)
+            else:
+                self.lost.append(str(path))
+            return is_safe
         is_open = str(path) in _list_written_descriptors()
         is_mapped_array = (
             kept.stat().st_size == path.stat().st_size and str(path) in Path("/proc/self/maps").read_text()
@@ -352,13 +409,15 @@ class ClearedFiles:
                 shutil.copyfileobj(source, target)
         else:
             backups.put_back(kept, path)
+        self._returned.add(str(path))
         return True
 
     @guarded(Feature.OUTPUT_FOLDERS)
     def finish_recovery(self) -> FileLosses:
         """Describe the output of training that is not back in place, and set it aside."""
-        counted, self._row_counts = self._row_counts, {}
-        self.lost += [path for path, counts in counted.items() if counts and databases.has_lost_rows(path, counts)]
+        self._seek_ends()
+        earlier, self._databases = self._databases, {}
+        self.lost += [path for path, found in earlier.items() if found and databases.has_lost_output(path, found)]
         lost, self.lost = sorted(set(self.lost)), []
         certain = [f"the earlier contents of {summarize_names(lost)}"] if lost else []
         possible = []
@@ -434,18 +493,3 @@ def _list_written_descriptors() -> set[str]:
             if flags & (os.O_WRONLY | os.O_RDWR) and not flags & os.O_APPEND and target.startswith(os.sep):
                 found.add(target)
     return found - {files.get(1, ""), files.get(2, "")}
-
-
-def _append_missing_rows(kept: Path, path: Path) -> None:
-    """Add the earlier rows to a log, except for the ones that it has again, such as its header."""
-    new = path.read_bytes()
-    with kept.open("rb") as source, path.open("ab") as target:  # Another program may append at the same time.
-        present: Counter[bytes] = Counter()
-        if source.read(len(new)) != new:
-            source.seek(0)
-            present.update(io.BytesIO(new))
-        for row in source:
-            if present[row]:
-                present[row] -= 1
-            else:
-                target.write(row)

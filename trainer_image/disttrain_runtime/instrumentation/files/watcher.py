@@ -18,6 +18,7 @@ from enum import Enum, auto
 from functools import cache, partial
 from itertools import islice
 from pathlib import Path
+from typing import Any
 
 from typing_extensions import override
 
@@ -31,6 +32,7 @@ from disttrain_runtime.instrumentation.files.lost_rows import EMPTY, LostRows, M
 from disttrain_runtime.instrumentation.files.probes import PathProbes
 from disttrain_runtime.instrumentation.files.recorder import RECORDER
 from disttrain_runtime.instrumentation.files.refusals import handles_taken_name
+from disttrain_runtime.instrumentation.files.set_up_files import Records, SetUpFiles
 from disttrain_runtime.instrumentation.set_up import record
 from disttrain_runtime.rank import script_files, training_start
 from disttrain_runtime.rank.features import guard, guarded, is_enabled
@@ -60,6 +62,7 @@ class FileState:
         saved: The paths that training has saved last outside the job's directory. They may be lost with the pod.
         open_logs: See `OpenLogs.list_continued`.
         ends: Where each file ended to which training appends, and whether no other program does so.
+        set_up_files: See `SetUpFiles.capture`.
         tracker_steps: The next step of each run in an experiment tracker that counts its steps itself.
         call_id: Identifies the training call in all processes. Its number does not, because a script that restarts may
             skip the calls that have finished.
@@ -68,6 +71,7 @@ class FileState:
     saved: dict[str, None] = field(default_factory=dict)
     open_logs: list[str] = field(default_factory=list)
     ends: dict[str, tuple[int, str, bool]] = field(default_factory=dict)
+    set_up_files: Records = field(default_factory=dict)
     tracker_steps: dict[str, int] = field(default_factory=dict)
     call_id: int = 0
 
@@ -83,6 +87,7 @@ class FileWatcher(ScriptFiles):
         self.logs = logs
         self.cleared = ClearedFiles(history, logs)
         self.lost_rows = LostRows()
+        self.set_up_files = SetUpFiles()
         self.state = FileState()
         self.on_restore: list[Callable[[], object]] = []
         self._history = history
@@ -229,11 +234,22 @@ class FileWatcher(ScriptFiles):
         if self._phase is not _Phase.SEEKING:
             return False
         self.logs.flush()  # Another rank may append the earlier rows to this rank's log.
-        return bool(self.cleared.list_kept())
+        return self.cleared.has_files
 
     @override
     def put_back_cleared_files(self) -> None:
         self.cleared.put_back()
+
+    @override
+    @guarded(Feature.OUTPUT_FOLDERS)
+    def rewind_cleared_files(self, state: str) -> None:
+        if "ends" in (values := json.loads(state)):
+            restored = self._parse_state(values)
+            self.cleared.rewind(self._list_marks(restored), restored.set_up_files)
+
+    def _parse_state(self, values: dict[str, Any]) -> FileState:
+        values = {"call_id": self.state.call_id} | values
+        return FileState(**{name: values[name] for name in FileState.__slots__ if name in values})
 
     @override
     def restore(self, state: str) -> FileLosses:
@@ -241,8 +257,8 @@ class FileWatcher(ScriptFiles):
             return FileLosses()
         losses = self.cleared.finish_recovery() or FileLosses()
         with guard(Feature.REPEATED_FILES):
-            values = {"call_id": self.state.call_id} | json.loads(state or "{}")
-            self.state = FileState(**{name: values[name] for name in FileState.__slots__ if name in values})
+            values = json.loads(state or "{}")
+            self.state = self._parse_state(values)
             for listener in self.on_restore:  # A flush would replace the trackers' steps with those of this process.
                 listener()
             self.logs.expected = {*self.state.open_logs} - {*self.logs.list_streams().values()}
@@ -264,27 +280,31 @@ class FileWatcher(ScriptFiles):
         if not has_record or self._restored is None or is_volume_hanging():
             return
         self.logs.flush()  # The set-up may have written a header again.
-        ends, started = self.state.ends, self._history.list_started()
-        marks: dict[str, Mark] = {}
-        for path, (call_id, step) in started.items():
-            is_lost = step > self._restored[1]
-            # What a rank has begun at the restored step is in its own record, unless that came after the snapshot.
-            if step == self._restored[1] and self._history.has_started(path):
-                is_lost = path not in ends
-            if is_lost and call_id == self.state.call_id:
-                marks[path] = EMPTY
-        marks = {path: (size, digest) for path, (size, digest, _) in ends.items()} | marks
         job_directory = os.environ.get(env.JOB_DIR, os.devnull) + os.sep
-        own = {path for path, (*_, is_own) in ends.items() if is_own}
-        self.lost_rows.find(marks, lambda path: path in own or path.startswith(job_directory))
+        own = {path for path, (*_, is_own) in self.state.ends.items() if is_own}
+        self.lost_rows.find(self._list_marks(self.state), lambda path: path in own or path.startswith(job_directory))
 
-    def _read_ends(self, found: dict[str, tuple[int, str, bool]]) -> None:
+    def _list_marks(self, restored: FileState) -> dict[str, Mark]:
+        """Return where each log ended at the restored step."""
+        marks = {path: (size, digest) for path, (size, digest, _) in restored.ends.items()}
+        for path, (call_id, step) in self._history.list_started().items():
+            is_lost = step > self._position[1]
+            # What a rank has begun at the restored step is in its own record, unless that came after the snapshot.
+            if step == self._position[1] and self._history.has_started(path):
+                is_lost = path not in restored.ends
+            if is_lost and call_id == restored.call_id:
+                marks[path] = EMPTY
+        return marks
+
+    def _read_files(self, found: dict[str, tuple[int, str, bool]], others: Records) -> None:
         appended = [*self._history.list_own(Change.APPENDED), *self.logs.list_continued()]
         earlier = self.state.ends
         for path in [*dict.fromkeys([*earlier, *appended])][-_MAX_SAVED_PATHS:]:
             if ".tfevents." not in path and not is_volume_hanging() and (mark := read_mark(path)):
                 is_own = path in self.logs.is_rewritten or self._started.get(path, (0, False))[1]
                 found[path] = *mark, is_own or (path in earlier and earlier[path][2])
+        if not is_volume_hanging():
+            others.update(self.set_up_files.capture(found))
 
     def _was_removed(self, path: Path) -> bool:
         return any(self._history.find_earlier(Change.REMOVED, str(each)) for each in (path, *path.parents))
@@ -292,6 +312,9 @@ class FileWatcher(ScriptFiles):
     def _begin_training(self) -> None:
         self._phase = _Phase.TRAINING
         self.logs.is_rewritten = dict.fromkeys(self.logs.is_rewritten, False)
+        if not is_volume_hanging():
+            restored = None if self._restored is None else self.state.set_up_files
+            self.set_up_files.begin_training(self.cleared.list_written(), restored)
         self.cleared.end_set_up(self._position)
 
     @override
@@ -301,6 +324,8 @@ class FileWatcher(ScriptFiles):
         self._position = (self._position[0], step)
         self.lost_rows.end_step()
         self.cleared.set_aside()
+        if self._restored is not None:
+            self.cleared.discard_last_versions()
 
     @override
     def flush_shared_logs(self) -> None:
@@ -310,12 +335,13 @@ class FileWatcher(ScriptFiles):
     def capture(self) -> str:
         self.has_new_saves = False
         ends: dict[str, tuple[int, str, bool]] = {}
-        if not self.logs.flush(then=partial(self._read_ends, ends)):
+        others: Records = {}
+        if not self.logs.flush(then=partial(self._read_files, ends, others)):
             self._add_note(
                 "the script's logs could not be flushed for a snapshot, because their volume was slow or full. "
                 "A failure at such a time can lose their last rows"
             )
-        self.state.ends = dict(ends)
+        self.state.ends, self.state.set_up_files = dict(ends), dict(others)
         self.state.open_logs = self.logs.list_continued()
         for path in self.state.open_logs:
             self.prepare_update(path, Change.APPENDED)

@@ -1,0 +1,93 @@
+"""`SetUpFiles`: records with each state what training has made of the files that the set-up has written.
+
+    Path("history.json").write_text("[]")
+    for epoch in range(10):
+        ...  # Reads the list, adds an entry and writes it again.
+
+The last version of such a file also has the entries of lost steps. That is harmless if training only overwrites the
+file, so its contents are recorded only if training reads it.
+"""
+
+from __future__ import annotations
+
+import base64
+import os
+from collections.abc import Collection, Iterable
+from contextlib import suppress
+from pathlib import Path
+
+import xxhash
+
+from disttrain_runtime.instrumentation.files import journal, rewind
+from disttrain_runtime.instrumentation.files.backups import SMALL_BYTES
+
+_MAX_FILES = 32
+_MAX_BYTES = 256 * 1024
+"""The limit for the contents of all files, which each snapshot copies."""
+
+Records = dict[str, tuple[str, str | None]]
+"""The version and the contents of each file. The version is empty if the file is as the set-up has left it."""
+
+
+class SetUpFiles:
+    """The last files that the set-ups of one rank have written."""
+
+    def __init__(self) -> None:
+        self._initial: dict[str, str | None] = {}
+        """A digest of each small file as the set-up has left it, unless training had changed it before a restart."""
+        self._names: set[str] = set()
+        self._read: set[str] = set()
+
+    def begin_training(self, written: Iterable[str], restored: Records | None) -> None:
+        """Follow the files that the latest set-up has written, given the records of the restored state, if any."""
+        for path in [*dict.fromkeys([*self._initial, *written])][-_MAX_FILES:]:
+            if restored is not None:
+                is_unchanged = path in restored and not restored[path][0]
+                self._initial[path] = _read_digest(path) if is_unchanged else None
+            elif path not in self._initial:
+                self._initial[path] = _read_digest(path)
+        self._initial = dict([*self._initial.items()][-_MAX_FILES:])
+        self._names = {Path(path).name for path in self._initial}
+        self._read |= {path for path, (version, _) in (restored or {}).items() if version}
+
+    def may_contain(self, file: object) -> bool:
+        """Return whether `note_read` wants to know about a file. This is cheap enough for each sample of a dataset."""
+        return isinstance(file, str | os.PathLike) and os.fsdecode(file).rpartition(os.sep)[2] in self._names
+
+    def note_read(self, path: str) -> None:
+        """Note that training reads a file."""
+        if path in self._initial:
+            self._read.add(path)
+
+    def capture(self, logs: Collection[str]) -> Records:
+        """Return the records for a state, which has the ends of `logs` itself."""
+        found: Records = {}
+        room = _MAX_BYTES
+        for path, initial in list(self._initial.items()):
+            if path in logs or not (version := journal.read_version(path)):
+                continue
+            if initial is not None and _read_digest(path) == initial:
+                found[path] = "", None
+            elif path in self._read:
+                found[path] = version, None
+                with suppress(OSError):
+                    if (size := Path(path).stat().st_size) <= room:
+                        found[path] = version, base64.b64encode(Path(path).read_bytes()).decode()
+                        room -= size
+        return found
+
+
+def _read_digest(path: str) -> str | None:
+    """The time of a file would not show a write through a memory map."""
+    with suppress(OSError):
+        if Path(path).is_file() and Path(path).stat().st_size <= SMALL_BYTES:
+            return xxhash.xxh3_64_hexdigest(Path(path).read_bytes())
+    return None
+
+
+def restore_contents(path: str, version: str, contents: str | None) -> bool:
+    """Return a file that has its last version again to its record, and return whether that was possible."""
+    if version and contents is None:
+        return version == journal.read_version(path)
+    rewind.replace_contents(path, None if contents is None else base64.b64decode(contents))
+    return True
