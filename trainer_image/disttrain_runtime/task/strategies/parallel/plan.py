@@ -206,6 +206,11 @@ class ParallelPlan(metaclass=ABCMeta):
     def verify(self) -> None:  # noqa: B027 - Optional.
         """Check that the loaded model computes the same as the task's model, or raise `TaskError`. Collective."""
 
+    @property
+    def draws_in_slices(self) -> bool:
+        """Whether `verify` has found random numbers in activations that tensor parallelism shards."""
+        return False
+
     def count_global_loss_terms(self, batch: Batch) -> float:
         """Return the number of terms in the mean loss of the global batch. Collective if the task defines `weight`."""
         if batch.weights is None:
@@ -358,6 +363,11 @@ class ShardedPlan(ParallelPlan):
         if self.tensor_sharder is not None and (batch := self._trial_batch) is not None:
             self.tensor_sharder.verify(self.shard, self.precision, partial(self._prepare_trial, batch.inputs))
         self._trial_batch = None
+
+    @property
+    @override
+    def draws_in_slices(self) -> bool:
+        return self.tensor_sharder is not None and self.tensor_sharder.draws_in_slices
 
     def _prepare_trial(self, inputs: Any, training: bool) -> Sequence[TrialPart]:
         """Return the parts of a forward pass in this mode that this rank runs."""

@@ -84,6 +84,7 @@ class TensorSharder:
     Attributes:
         plan: The layers to shard.
         is_gathering: Whether the layers of a pair exchange all features. A guessed plan does until it is verified.
+        draws_in_slices: Whether `verify` has found random numbers in the sharded activations of any rank.
 
     Raises:
         TaskError: The task's model cannot be sharded.
@@ -98,6 +99,7 @@ class TensorSharder:
         can_shard_tied = options.stages == 1 and not options.sequence
         self.plan = resolve_tensor_plan(task.model, task.tensor_plan, options.tensor, can_shard_tied=can_shard_tied)
         self.is_gathering = self.plan.is_guessed
+        self.draws_in_slices = False
         if options.sequence and self.plan.is_guessed:
             raise TaskError(
                 "Task: parallelism.sequence needs to be told which layers to shard. Name them in tensor_plan, or "
@@ -227,7 +229,8 @@ class TensorSharder:
                 hooks.enter_context(layer.register_forward_pre_hook(record, prepend=True))
             replicated = run().outputs + record.sketches
         has_failed, has_drawn = shard.group.all_reduce_max([not replicated, randomness.has_drawn])
-        randomness.is_probing, randomness.is_enabled = False, bool(has_drawn)
+        randomness.is_probing = False
+        randomness.is_enabled = self.draws_in_slices = bool(has_drawn)
         if not has_drawn:
             return _Finding()
         finding = _Finding(obstacle="a trial with dropout has failed") if has_failed else _Finding()
