@@ -51,14 +51,19 @@ class Block(nn.Module):
 
 
 def record_draws(join_group: JoinGroup, names: Sequence[str]) -> dict[str, dict[str, Any]]:
-    """Train two steps for each key of `CONFIGS` or for "late", and return the draws of each region and the weights."""
+    """Train two steps for "late", "lora" or a key of `CONFIGS`, and return the draws and the weights."""
     return {name: _train(join_group, name) for name in names}
 
 
 def _train(join_group: JoinGroup, name: str) -> dict[str, Any]:
     torch.manual_seed(0)
+    model = nn.Sequential(*(Block(drops_late=name == "late") for _ in range(2)))
+    if name == "lora":
+        from peft import LoraConfig, inject_adapter_in_model
+
+        inject_adapter_in_model(LoraConfig(r=2, lora_dropout=0.5, target_modules=["up", "down"]), model)
     task = Task(
-        model=nn.Sequential(*(Block(drops_late=name == "late") for _ in range(2))),
+        model=model,
         train_data=TensorDataset(torch.randn(8, 4, 8), torch.randn(8, 4, 8)),
         loss=nn.functional.mse_loss,
         optimizer=torch.optim.SGD,
