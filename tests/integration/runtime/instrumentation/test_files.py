@@ -449,6 +449,26 @@ def test_reset_file_that_training_updates_returns_to_the_restored_step(job, firs
         assert job.seen.certain == job.seen.possible == []
 
 
+def test_removed_file_that_training_updates_returns_to_the_restored_step(job):
+    def save(out, step):
+        entries = json.loads(file.read_text()) if (file := out / "history.json").exists() else []
+        file.write_text(json.dumps([*entries, step]))
+
+    for start, stop in ((0, 5), (3, 8), (6, 9)):
+        assert not job.run(save, start, stop, lambda out: (shutil.rmtree(out), out.mkdir()))
+    job.assert_undisturbed(save, 9)
+
+
+def test_large_save_that_its_step_copies_is_no_loss(job):
+    def save(out, step):
+        (out / "last.pt").write_text(str(step) * 300_000)
+        shutil.copyfile(out / "last.pt", out / "best.pt")
+
+    for start, stop in ((0, 5), (3, 6)):
+        assert not job.run(save, start, stop, lambda out: (shutil.rmtree(out), out.mkdir()))
+    job.assert_undisturbed(save, 6)
+
+
 def test_other_program_writes_while_folder_is_cleared(job):
     def set_up(out):
         subprocess.run("echo early > notes.txt", shell=True, cwd=out, check=True)
@@ -576,6 +596,24 @@ def test_values_that_set_up_resets_in_a_database_are_a_loss(job, journal_mode, r
 
     assert not job.run(save, 0, 3, set_up) and not job.run(save, 3, 6, set_up)
     assert ["losses.db" in each for each in job.seen.certain] == [True] * is_lost
+
+
+def test_reset_that_only_the_first_step_commits_is_a_loss(job):
+    held = []
+
+    def set_up(out):
+        held.append(sqlite3.connect(out / "losses.db"))
+        held[0].row_factory = lambda *_: None
+        held[0].execute("create table if not exists t(id integer primary key, loss)")
+        held[0].executemany("replace into t values (?, null)", [(row,) for row in range(7)])
+
+    def save(_, step):
+        time.sleep(0.02)  # The times of files are coarse.
+        with held[0]:
+            held[0].execute("update t set loss = 1 where id = ?", (step,))
+
+    assert not job.run(save, 0, 3, set_up) and not job.run(save, 3, 6, set_up)
+    assert "losses.db" in job.seen.certain[0]
 
 
 @pytest.mark.parametrize(

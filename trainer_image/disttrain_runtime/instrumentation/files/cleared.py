@@ -94,7 +94,7 @@ class ClearedFiles:
         self._databases: dict[str, databases.Summary | None] = {}
         """The databases that training has written, from before the set-up could change them."""
         self._returned: set[str] = set()
-        """The files, other than logs, that this rank has reset and has then given their last version."""
+        """The files, other than logs, to which this rank has given their last version."""
         self._moved_ends: set[str] = set()
         """The files whose length a recovery may have changed while the script has them open."""
 
@@ -253,7 +253,7 @@ class ClearedFiles:
         if is_volume_hanging():
             return
         for path in () if self.is_repeated else filter(_may_be_output, self._native):
-            if self._is_modified(path) or self._is_modified(f"{path}-wal"):
+            if any(self._is_modified(path + suffix) for suffix in ("", "-wal", "-journal")):
                 databases.record_initial_values(path)
         held = _list_written_descriptors() - {*self._logs.list_streams().values()}
         self._native = {path for path in self._native | held if _may_be_output(path) and self._is_modified(path)}
@@ -321,6 +321,7 @@ class ClearedFiles:
                         rewind.add_version(path, _locate(path))
                     else:
                         backups.put_back(_locate(path), Path(path))
+                        self._returned.add(path)
             for path in filter(os.path.lexists, kept):
                 with suppress(OSError):
                     is_same = journal.read_version(path) == journal.read_version(_locate(path))

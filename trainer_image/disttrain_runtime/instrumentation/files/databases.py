@@ -6,13 +6,16 @@ therefore counts only if it has gone back to what the first set-up had made it.
 
 from __future__ import annotations
 
+import gc
 import hashlib
 import os
 import sys
 from collections import defaultdict
-from contextlib import closing, suppress
+from collections.abc import Iterator
+from contextlib import closing, contextmanager, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
+from types import ModuleType
 from typing import Any, NamedTuple
 
 import xxhash
@@ -43,9 +46,7 @@ def summarize(path: str) -> Summary | None:
     sqlite = sys.modules.get("sqlite3")
     if sqlite is None:
         return None
-    # `connect` would count as an access of the script. The mode lets SQLite undo the transaction of a killed rank.
-    uri = f"{Path(path).as_uri()}?mode=rw"
-    with suppress(sqlite.Error), closing(sqlite.Connection(uri, timeout=_LOCK_SECONDS, uri=True)) as database:
+    with suppress(sqlite.Error), _open(sqlite, path) as database:
         summary = Summary()
         for (name,) in database.execute("select name from sqlite_master where type = 'table' and rootpage").fetchall():
             summary.counts[name] = database.execute(f"select count(*) from {_quote(name)}").fetchone()[0]
@@ -54,6 +55,25 @@ def summarize(path: str) -> Summary | None:
                     summary.cells.update(_read_cells(database, name))
         return summary
     return None
+
+
+@contextmanager
+def _open(sqlite: ModuleType, path: str) -> Iterator[Any]:
+    """Yield a cursor. Only the script's own connection shows the changes that the set-up has not yet committed."""
+    for connection in (each for each in gc.get_objects() if issubclass(type(each), sqlite.Connection)):
+        with suppress(sqlite.Error):  # It is closed, or belongs to another thread.
+            if connection.in_transaction and connection.text_factory is str:
+                cursor = sqlite.Cursor(connection)
+                cursor.row_factory = None
+                if os.path.realpath(cursor.execute("pragma database_list").fetchall()[0][2]) == path:
+                    break
+    else:
+        # `connect` would count as an access of the script. The mode lets SQLite undo the transaction of a killed rank.
+        with closing(sqlite.Connection(f"{Path(path).as_uri()}?mode=rw", timeout=_LOCK_SECONDS, uri=True)) as own:
+            yield own.cursor()
+        return
+    with closing(cursor):
+        yield cursor
 
 
 def _quote(name: str) -> str:

@@ -84,11 +84,8 @@ def cut(path: str, version: Path, mark: Mark) -> None:
         os.truncate(path, mark[0])
 
 
-def replace_contents(path: str, contents: bytes | None) -> None:
-    """Give a file other contents, by default those with which the repeated set-up had left it."""
-    if contents is None:
-        displaced = backups.locate_replaced(path)
-        contents = displaced.read_bytes() if displaced.exists() else b""
+def replace_contents(path: str, contents: bytes) -> None:
+    """Give a file earlier contents in place of its last version."""
     if _locate(path) is None:
         (version := _get_archive() / _EMPTIED / path.lstrip(os.sep)).parent.mkdir(parents=True, exist_ok=True)
         backups.copy_file(Path(path), version)

@@ -1,4 +1,4 @@
-"""`SetUpFiles`: records with each state what training has made of the files that the set-up has written.
+"""`SetUpFiles`: records with each state what training has made of the files that a set-up may reset or remove.
 
     Path("history.json").write_text("[]")
     for epoch in range(10):
@@ -19,24 +19,27 @@ from pathlib import Path
 import xxhash
 
 from disttrain_runtime.instrumentation.files import journal, rewind
-from disttrain_runtime.instrumentation.files.backups import SMALL_BYTES
+from disttrain_runtime.instrumentation.files.backups import SMALL_BYTES, locate_replaced
+from disttrain_runtime.instrumentation.files.history import MAX_PATHS
 
 _MAX_FILES = 32
 _MAX_BYTES = 256 * 1024
 """The limit for the contents of all files, which each snapshot copies."""
 
 Records = dict[str, tuple[str, str | None]]
-"""The version and the contents of each file. The version is empty if the file is as the set-up has left it."""
+"""The version and the contents of each file, or an empty version and a digest if it is as the set-up has left it."""
 
 
 class SetUpFiles:
-    """The last files that the set-ups of one rank have written."""
+    """The last files that the set-ups of one rank have written, or that its training has written and read back."""
 
     def __init__(self) -> None:
         self._initial: dict[str, str | None] = {}
         """A digest of each small file as the set-up has left it, unless training had changed it before a restart."""
         self._names: set[str] = set()
-        self._read: set[str] = set()
+        self._written: set[str] = set()
+        self._written_in_step: set[str] = set()
+        self._read: dict[str, None] = {}
 
     def begin_training(self, written: Iterable[str], restored: Records | None) -> None:
         """Follow the files that the latest set-up has written, given the records of the restored state, if any."""
@@ -47,27 +50,39 @@ class SetUpFiles:
             elif path not in self._initial:
                 self._initial[path] = _read_digest(path)
         self._initial = dict([*self._initial.items()][-_MAX_FILES:])
-        self._names = {Path(path).name for path in self._initial}
-        self._read |= {path for path, (version, _) in (restored or {}).items() if version}
+        self._read |= {path: None for path, (version, _) in (restored or {}).items() if version}
+        self._names.update(Path(path).name for path in self._initial)
+
+    def note_write(self, path: str) -> None:
+        """Note that training replaces a file."""
+        self._written_in_step.add(path)
+        if len(self._written) < MAX_PATHS:
+            self._written.add(path)
+            self._names.add(Path(path).name)
+
+    def end_step(self) -> None:
+        """Count the files of the last step as the output of an earlier one."""
+        self._written_in_step.clear()
 
     def may_contain(self, file: object) -> bool:
         """Return whether `note_read` wants to know about a file. This is cheap enough for each sample of a dataset."""
         return isinstance(file, str | os.PathLike) and os.fsdecode(file).rpartition(os.sep)[2] in self._names
 
     def note_read(self, path: str) -> None:
-        """Note that training reads a file."""
-        if path in self._initial:
-            self._read.add(path)
+        """Note that training reads a file. A step that copies its own save does not depend on an earlier version."""
+        is_earlier = (path in self._initial or path in self._written) and path not in self._written_in_step
+        if is_earlier and len(self._read) < _MAX_FILES:
+            self._read[path] = None
 
     def capture(self, logs: Collection[str]) -> Records:
         """Return the records for a state, which has the ends of `logs` itself."""
         found: Records = {}
         room = _MAX_BYTES
-        for path, initial in list(self._initial.items()):
+        for path, initial in (dict(self._read) | self._initial).items():
             if path in logs or not (version := journal.read_version(path)):
                 continue
             if initial is not None and _read_digest(path) == initial:
-                found[path] = "", None
+                found[path] = "", initial
             elif path in self._read:
                 found[path] = version, None
                 with suppress(OSError):
@@ -87,7 +102,12 @@ def _read_digest(path: str) -> str | None:
 
 def restore_contents(path: str, version: str, contents: str | None) -> bool:
     """Return a file that has its last version again to its record, and return whether that was possible."""
-    if version and contents is None:
+    if contents is None:
         return version == journal.read_version(path)
-    rewind.replace_contents(path, None if contents is None else base64.b64decode(contents))
+    if version:
+        rewind.replace_contents(path, base64.b64decode(contents))
+    elif (displaced := locate_replaced(path)).exists():  # The repeated set-up has written this one.
+        rewind.replace_contents(path, displaced.read_bytes())
+    elif contents == xxhash.xxh3_64_hexdigest(b""):
+        rewind.replace_contents(path, b"")
     return True

@@ -128,6 +128,7 @@ class FileWatcher(ScriptFiles):
         self.lost_rows.forget(path)
         if self._phase is _Phase.TRAINING:
             self._record(Change.WRITTEN, path)
+            self.set_up_files.note_write(path)
 
     @guarded(Feature.REPEATED_FILES)
     def prepare_update(self, path: str, change: Change) -> None:
@@ -323,6 +324,7 @@ class FileWatcher(ScriptFiles):
             self._begin_training()
         self._position = (self._position[0], step)
         self.lost_rows.end_step()
+        self.set_up_files.end_step()
         self.cleared.set_aside()
         if self._restored is not None:
             self.cleared.discard_last_versions()
