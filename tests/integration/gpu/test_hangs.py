@@ -2,8 +2,12 @@
 
 from __future__ import annotations
 
+import re
+
 import pytest
 
+from disttrain_contract.time_limits import TIME_SCALE_VARIABLE
+from disttrain_runtime.agent.watchdog.detection import BUSY_SECONDS
 from support.gpu.jobs import list_restored_snapshots, parse_results, simulator_only
 from support.harness.local_run import ONE_POD
 
@@ -48,9 +52,12 @@ def test_short_pauses_are_no_hang(gpus):
 
 def test_spinning_peer_does_not_delay_the_restart(gpus):
     """By default, a rank that seems to compute would get ten minutes. A simulated one also holds the GIL."""
-    env = {"TORCH_FR_BUFFER_SIZE": "2000", "SIMGPU_HOLD_GIL": "1"}
-    run = gpus.run("own_loop", "asleep", env=env, timeout=280, snapshot_steps=1)
+    scale = 1 / 8
+    env = {"TORCH_FR_BUFFER_SIZE": "2000", "SIMGPU_HOLD_GIL": "1", TIME_SCALE_VARIABLE: str(scale)}
+    run = gpus.run("own_loop", "asleep", env=env, snapshot_steps=1)
     assert_recovered_from_memory(gpus, "own_loop", run, "Hang")
+    cause = run.status["recovery"]["last"]["cause"]
+    assert int(re.search(r"for (\d+) s", cause)[1]) < scale * BUSY_SECONDS, "the limit for a busy rank was applied"
 
 
 def test_timeout_of_script_ends_wait_for_stuck_device(gpus):

@@ -10,7 +10,7 @@ import pytest
 from support.harness.limits import temporary_cgroup
 from support.harness.local_run import OUT, SCRIPTS, LocalRun, reference_digests
 
-pytestmark = [pytest.mark.torch, pytest.mark.more]
+pytestmark = [pytest.mark.torch, pytest.mark.more, pytest.mark.cold_start]
 
 SCRIPT = """
 import hashlib, multiprocessing, os, signal, time

@@ -100,6 +100,7 @@ def test_hang_behind_shell_is_reported_and_clears(tmp_path: Path) -> None:
     assert job["status"]["state"] == "Succeeded" and not job["status"].get("recovery", {}).get("count")
 
 
+@pytest.mark.cold_start
 def test_frameworks_are_preloaded_with_rank_and_variables(tmp_path: Path) -> None:
     (tmp_path / "train.py").write_text(FRAMEWORKS)
     spec = {"workers": 1, "processesPerWorker": 2, "instrumentation": "Observe"}

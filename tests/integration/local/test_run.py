@@ -22,6 +22,8 @@ from disttrain.local.kubelet import get_pod_pid
 from disttrain_contract.names import STREAM_PATH
 from support.harness.local_run import CLI, LocalRun, build_environment, find_condition
 
+pytestmark = pytest.mark.cold_start
+
 DAEMON = "setsid sleep 600 & "
 """Starts a process that neither a signal to the process group nor a parent-death signal reaches."""
 WAIT = 'echo "up $RANK $TORCHELASTIC_RESTART_COUNT $MASTER_PORT"; until [ -e done ]; do sleep 0.05; done'

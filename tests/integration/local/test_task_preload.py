@@ -10,7 +10,7 @@ pytest.importorskip("torch")
 
 from support.harness.local_run import ONE_POD, LocalRun, build_environment
 
-pytestmark = [pytest.mark.torch, pytest.mark.more, pytest.mark.timeout(400)]
+pytestmark = [pytest.mark.torch, pytest.mark.more, pytest.mark.cold_start, pytest.mark.timeout(400)]
 
 PACKAGE = "import os\nPID, HOME = os.getpid(), os.environ.get('CACHE_HOME')"
 TASK = """

@@ -287,6 +287,7 @@ def test_smaller_group_continues_from_memory(tmp_path):
 
 
 @pytest.mark.more
+@pytest.mark.cold_start
 def test_state_that_does_not_fit_goes_through_the_volume(tmp_path):
     """The limit holds both pods while they train and save, but not with a snapshot in each."""
     size = "--buffer-megabytes=512"

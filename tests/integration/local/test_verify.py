@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 
 from support.harness.local_run import CLI, ROOT, SCRIPTS, build_environment
+from support.harness.warm_python import run_python
 
 pytestmark = [pytest.mark.torch, pytest.mark.timeout(900)]
 
@@ -20,9 +21,8 @@ METHODS = {"kill-rank": "Memory", "kill-all": "Checkpoint", "kill-rank-0": "Memo
 
 def run_verify(directory: Path, *arguments: str, code: int) -> subprocess.CompletedProcess[str]:
     command = [*CLI, "verify", "--local", "--timeout=200", *arguments]
-    done = subprocess.run(command, cwd=directory, env=build_environment(), capture_output=True, text=True, check=False)
-    assert done.returncode == code, done.stdout + done.stderr
-    return done
+    scripts = [directory / word for word in arguments]
+    return run_python(command, cwd=directory, env=build_environment(), scripts=scripts, timeout=900, code=code)
 
 
 def write_noisy_script(directory: Path, name: str, *replacements: tuple[str, str]) -> None:

@@ -15,7 +15,6 @@ import json
 import os
 import re
 import signal
-import subprocess
 import sys
 import tempfile
 import time
@@ -32,6 +31,7 @@ from disttrain.local.kubelet import get_pod_pid
 from disttrain_contract import labels, paths
 from disttrain_contract.history import Curves, build_curves
 from disttrain_runtime.agent.ranks.rank_lookup import identify_rank
+from support.harness.warm_python import can_share_imports, run_python, start_python
 
 ROOT = Path(__file__).resolve().parents[3]
 SCRIPTS = ROOT / "tests/support/scripts"
@@ -133,9 +133,10 @@ class LocalRun:
         else:
             arguments = [*cli] if snapshot_steps is None else [f"--snapshot-every-steps={snapshot_steps}", *cli]
         with (self._files / "stdout").open("w") as stdout, (self._files / "stderr").open("w") as stderr:
-            self.process = subprocess.Popen(
+            self.process = start_python(
                 [*CLI, "run", "--local", "-o", "json", "--output-dir", str(self.job_dir), *arguments],
-                env=build_environment(env), cwd=folder, stdin=subprocess.DEVNULL, stdout=stdout, stderr=stderr,
+                env=build_environment(env), cwd=folder, stdout=stdout, stderr=stderr,
+                scripts=[folder / word for word in cli or command], pods=spec.get("workers", 1),
             )  # fmt: skip
 
     def _write_job(self, command: Sequence[str], snapshot_steps: int | None, spec: Raw) -> Path:
@@ -285,7 +286,9 @@ def run_reference(script: str | Path, *arguments: str, ranks: int = 2, env: Mapp
     """
     path = SCRIPTS / script
     versions = [metadata.version(name) for name in ("torch", "transformers", "accelerate", "lightning")]
-    key = json.dumps([path.read_text(), arguments, ranks, dict(env or {}), versions, sys.version, WORKER_PYTHON])
+    variables = build_environment(env)
+    python = [sys.version, WORKER_PYTHON, can_share_imports(variables)]
+    key = json.dumps([path.read_text(), arguments, ranks, dict(env or {}), versions, python])
     cache = Path(tempfile.gettempdir()) / f"disttrain-reference-runs-{os.getuid()}"
     cache.mkdir(mode=0o700, exist_ok=True)
     with (cache / hashlib.sha256(key.encode()).hexdigest()).open("a+") as file:
@@ -295,14 +298,10 @@ def run_reference(script: str | Path, *arguments: str, ranks: int = 2, env: Mapp
             return output
         with tempfile.TemporaryDirectory() as folder:
             launcher = [WORKER_PYTHON, "-m", "torch.distributed.run", "--standalone", f"--nproc-per-node={ranks}"]
-            result = subprocess.run(
-                [*launcher, str(path), "--output-dir", f"{folder}/out", *arguments],
-                env=build_environment(env), cwd=folder, capture_output=True, text=True, timeout=WAIT_SECONDS,
-                check=False,
-            )  # fmt: skip
-        assert result.returncode == 0, result.stdout + result.stderr
-        file.write(result.stdout)
-        return result.stdout
+            argv = [*launcher, str(path), "--output-dir", f"{folder}/out", *arguments]
+            output = run_python(argv, env=variables, cwd=Path(folder), scripts=[path], timeout=WAIT_SECONDS).stdout
+        file.write(output)
+        return output
 
 
 def reference_digests(
