@@ -8,7 +8,8 @@ time in proportion to the length of the text. `redact_text` is the filter for wh
 from __future__ import annotations
 
 import re
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from functools import lru_cache
 
 REDACTED = "[redacted]"
 """Stands in place of a credential."""
@@ -19,7 +20,7 @@ _START = r"(?<![A-Za-z0-9_-])"
 _MIXED_CASE = r"(?=[\w-]{0,60}[A-Z])(?=[\w-]{0,60}[a-z])"
 _MIN_SECRET_LENGTH = 16
 """Each match of `_TOKENS` and of `_SETTING` must contain this many characters in a row without any whitespace."""
-_TOKENS = {
+_TOKENS = {  # Each form begins with one of `_TOKEN_HINTS`.
     "a private key": r"-----BEGIN [A-Z ]{0,20}PRIVATE KEY(?: BLOCK)?-----[\s\S]{1,200}?[A-Za-z0-9+/]{60}",
     "a Hugging Face token": rf"(?:hf|api_org)_{_MIXED_CASE}[A-Za-z0-9]{{34,40}}\b",
     "a GitHub token": rf"(?:gh[pousr]_{_MIXED_CASE}[A-Za-z0-9]{{36}}|github_pat_{_MIXED_CASE}\w{{50}})",
@@ -64,8 +65,20 @@ _NAMED_VALUE = re.compile(
     r"""[^\s"'$<{%-][^\s"',;&)]{0,2000}))""",
     re.ASCII,
 )
+# Every log passes through the filter, and these plain searches spare most of it the two slowest patterns.
+_TOKEN_HINTS = (
+    "hf_", "api_org_", "ghp_", "gho_", "ghu_", "ghs_", "ghr_", "github_pat_", "glpat-", "gldt-", "glrt-", "wandb_v1_",
+    "xox", "hooks.slack", "AIza", "ya29.", "GOCSPX-", "dapi", "pypi-", "sk-", "sk_", "nvapi-", "npm_", "dckr_pat_",
+    "Key=", "AKIA", "ASIA", "eyJ",
+)  # fmt: skip
+_NAME_HINTS = (
+    "authorization", "cookie", "passw", "passphrase", "pw", "secret", "credential", "sas", "jwt", "bearer", "key",
+    "token=", "token ", "token:", "token'", 'token"',
+)  # fmt: skip
 _SHORT_SECRET_NAME = re.compile(r"(?:^|_)(?:pw|pwd)$")
 _SECRET_VARIABLE = re.compile(r"(?:^|_)(?:token|key|pass|pat|auth)$")
+_WORD = re.compile(r"[a-z]{1,8}")
+"""A secret such as "default" counts only as a whole value, because it also occurs in unrelated text."""
 _MIN_VARIABLE_LENGTH = 6
 """A shorter value of a variable would be found in unrelated text."""
 _MAX_VARIABLE_LENGTH = 16384
@@ -80,24 +93,39 @@ def redact_text(text: str, name: str = "", secrets: Collection[str] = ()) -> str
         name: The variable, attribute or dictionary key that holds it, as in `find_credential`.
         secrets: The result of `list_secret_values`.
     """
-    if _is_named_secret(name, text):
+    if text in secrets or _is_named_secret(name, text):
         return REDACTED
     for secret in secrets:
-        text = text.replace(secret, REDACTED)
+        if secret in text and not _WORD.fullmatch(secret):
+            text = text.replace(secret, REDACTED)
     if _AUTHORIZATION.fullmatch(text):
         return REDACTED
-    text = _WHOLE_TOKEN.sub(REDACTED, _WHOLE_PRIVATE_KEY.sub(REDACTED, text))
+    text = _WHOLE_PRIVATE_KEY.sub(REDACTED, text)
+    if any(hint in text for hint in _TOKEN_HINTS):
+        text = _WHOLE_TOKEN.sub(REDACTED, text)
     text = _AUTHORIZATION_IN_TEXT.sub(rf"\1 {REDACTED}", text)
     text = _WHOLE_SIGNATURE.sub(lambda match: f"{match[0].partition('=')[0]}={REDACTED}", text)
     text = _URL_PASSWORD.sub(_redact_url_password, text)
     parts, end = [], 0
-    for match in _NAMED_VALUE.finditer(text):
-        value = match[2].strip("\"'")
-        if match.start() >= end and not value.startswith("$") and _is_named_secret(match[1].lstrip("-"), value):
-            start = match.start(2) + (value != match[2])
+    for start, value in _find_named_secrets(text):
+        if start >= end:
             parts += [text[end:start], REDACTED]
             end = start + len(value)
     return "".join([*parts, text[end:]])
+
+
+def redact_arguments(words: Sequence[str]) -> list[str]:
+    """Return the words of a command with `REDACTED` in place of each credential."""
+    return [redact_text(word, _name_argument(option, word)) for option, word in zip(["", *words], words, strict=False)]
+
+
+def list_secret_arguments(words: Sequence[str]) -> list[str]:
+    """Return the values that a command passes under the name of a credential, like `list_secret_values`."""
+    pairs = zip(["", *words], words, strict=False)
+    secrets = {word for option, word in pairs if _is_named_secret(_name_argument(option, word), word)}
+    for word in words:
+        secrets.update(_URL_PASSWORD.findall(word), (value for _, value in _find_named_secrets(word)))
+    return _select_secrets(secrets)
 
 
 def list_secret_values(environment: Mapping[str, str]) -> list[str]:
@@ -108,15 +136,40 @@ def list_secret_values(environment: Mapping[str, str]) -> list[str]:
             continue
         secrets.update(_URL_PASSWORD.findall(value))
         is_secret = _is_named_secret(name, value) or (_SECRET_VARIABLE.search(name.lower()) and _is_random(value, 8))
-        if is_secret and not value.startswith("/"):  # PWD is a directory, and other variables name a key's file.
+        if is_secret:
             secrets.add(value)
-    return sorted((secret for secret in secrets if len(secret) >= _MIN_VARIABLE_LENGTH), key=lambda s: (-len(s), s))
+    return _select_secrets(secrets)
+
+
+def _select_secrets(values: Collection[str]) -> list[str]:
+    # PWD is a directory, and other names stand for the file of a key or refer to a variable.
+    secrets = (value for value in values if len(value) >= _MIN_VARIABLE_LENGTH and value[0] not in "/$")
+    return sorted(secrets, key=lambda secret: (-len(secret), secret))
+
+
+def _name_argument(previous: str, word: str) -> str:
+    is_value = re.fullmatch(r"--?[\w.-]+", previous) and not word.startswith(("-", "$"))
+    return previous.lstrip("-") if is_value else ""
+
+
+def _find_named_secrets(text: str) -> Iterator[tuple[int, str]]:
+    """Yield the position and the text of each value that follows the name of a credential."""
+    lowered = text.lower()
+    for match in _NAMED_VALUE.finditer(text) if any(hint in lowered for hint in _NAME_HINTS) else ():
+        value = match[2][1:-1] if match[2][0] in "\"'" else match[2]
+        if not value.startswith("$") and _is_named_secret(match[1].lstrip("-"), value):
+            yield match.start(2) + (value != match[2]), value
 
 
 def _is_named_secret(name: str, value: str) -> bool:
+    is_certain, is_possible = _classify_name(name[-100:])
+    return is_certain or (is_possible and _is_random(value))
+
+
+@lru_cache(maxsize=4096)  # Every line of a log has the same names.
+def _classify_name(name: str) -> tuple[bool, bool]:
     words = _normalize_name(name)
-    is_certain = _SECRET_NAME.search(words) or _SHORT_SECRET_NAME.search(words)
-    return bool(is_certain) or (_is_bare_token(name) and _is_random(value))
+    return bool(_SECRET_NAME.search(words) or _SHORT_SECRET_NAME.search(words)), _is_bare_token(name)
 
 
 def _redact_url_password(match: re.Match[str]) -> str:

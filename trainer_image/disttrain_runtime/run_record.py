@@ -6,20 +6,23 @@ import json
 import re
 import shlex
 from collections.abc import Callable, Iterator, Mapping
-from dataclasses import asdict, dataclass, field
+from dataclasses import asdict, dataclass, field, replace
 from enum import Enum, auto
 from os.path import commonprefix
 
 from disttrain_contract import env as contract
+from disttrain_contract.credentials import redact_arguments, redact_text
 from disttrain_contract.decode import build
 from disttrain_contract.env import ResumePolicy, RunConfig
 from disttrain_contract.formats import encode_versioned, parse_versioned
 from disttrain_contract.strategy import StrategyConfig
 from disttrain_runtime.errors import RunChangedError
+from disttrain_runtime.system.hashing import hash_description, seal_hashes
 
 MAX_RECORD_BYTES = 8 * 1024 * 1024
 """Larger than any record that a valid spec can produce."""
 REVISION_SEPARATOR = "#"
+_CONCEALED = re.compile(r"#[0-9a-f]{16}:[0-9a-f]{16}$")
 _MAX_VALUE_CHARS = 90
 _MAX_DIFFERENCE_CHARS = 520
 """Failure messages are truncated at 1000 characters, and the advice at their end must survive."""
@@ -94,7 +97,19 @@ def _describe_strategy(strategy: StrategyConfig) -> str:
 
 def encode_record(record: RunRecord) -> bytes:
     """Return the contents of `run.json`."""
-    return encode_versioned(asdict(record), indent=1) + b"\n"
+    return encode_versioned(asdict(_conceal(record, record.job_uid)), indent=1) + b"\n"
+
+
+def _conceal(record: RunRecord, job_uid: str) -> RunRecord:
+    """Remove the credentials from a command. A hash under the key of a job still shows whether they have changed."""
+    words = [record.entrypoint, *record.args]
+    option = record.entrypoint.rpartition(" ")[2]  # Its value may be the first of the arguments.
+    redacted = [redact_text(record.entrypoint), *redact_arguments([option, *record.args])[1:]]
+    entrypoint, *args = (
+        word if word == text or _CONCEALED.search(word) else f"{text}#{seal_hashes(hash_description(word), job_uid)}"
+        for word, text in zip(words, redacted, strict=True)
+    )
+    return replace(record, entrypoint=entrypoint, args=tuple(args))
 
 
 def decode_record(data: bytes | None) -> RunRecord | None:
@@ -136,6 +151,7 @@ def choose_action(policy: str, recorded: RunRecord | None, run: RunRecord, *, ha
 
 def list_differences(old: RunRecord, new: RunRecord) -> Iterator[str]:
     """Yield one short phrase for each part of the run that changed."""
+    old, new = _conceal(old, old.job_uid), _conceal(new, old.job_uid)
     if old.entrypoint != new.entrypoint:
         yield f"entrypoint was {_shorten(old.entrypoint)} and is now {_shorten(new.entrypoint)}"
     if old.args != new.args:

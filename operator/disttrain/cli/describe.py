@@ -322,9 +322,11 @@ def _format_program(spec: Mapping[str, Any]) -> str:
     import shlex
 
     from disttrain.sdk.escape import escape_control_chars
+    from disttrain_contract.credentials import redact_arguments
 
     program = [spec["entrypoint"]] if spec.get("entrypoint") else list(spec.get("command") or ())
-    line = " ".join(shlex.join(str(word) for word in (*program, *(spec.get("args") or ()))).split())
+    words = redact_arguments([str(word) for word in (*program, *(spec.get("args") or ()))])  # This may be a CI log.
+    line = " ".join(shlex.join(words).split())
     line = escape_control_chars(line)
     return line if len(line) <= MAX_PROGRAM else line[: MAX_PROGRAM - 1] + "…"
 

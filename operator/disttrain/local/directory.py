@@ -3,7 +3,7 @@
 Its subdirectory `.disttrain` contains the objects that a cluster would keep in its API server, for tools that follow
 the run:
 
-    job.json      the DistTrainJob with its current status
+    job.json      the DistTrainJob with its current status, and without the credentials in its spec
     pods.json     the list of worker pods
     events.jsonl  the events, one core/v1 Event per line
     first-path    the path that the directory had in its first run, which identifies the run after a rename or a copy
@@ -24,6 +24,7 @@ from itertools import count
 from pathlib import Path
 from typing import Any
 
+from disttrain.local.redaction import redact_spec
 from disttrain.sdk.errors import BadInput
 from disttrain.sdk.locks import try_lock
 from disttrain_contract import paths
@@ -151,12 +152,14 @@ class OutputDirectory:
         """Delete the files of the job's volumes, which may include Secrets."""
         shutil.rmtree(get_volumes_path(self.path), ignore_errors=True)
 
-    def write_state(self, job: object, pods: object, new_events: Iterable[object]) -> None:
+    def write_state(
+        self, job: Mapping[str, Any], pods: Iterable[Mapping[str, Any]], new_events: Iterable[object]
+    ) -> None:
         """Replace the job and its pods atomically, and append the events. Raises OSError."""
         with (self._state / EVENTS_FILE).open("a") as file:
             file.writelines(json.dumps(event) + "\n" for event in new_events)
-        self._replace(PODS_FILE, pods)
-        self._replace(JOB_FILE, job)
+        self._replace(PODS_FILE, [redact_spec(pod, job) for pod in pods])
+        self._replace(JOB_FILE, redact_spec(job, job))
 
     def _replace(self, name: str, value: Any) -> None:
         temporary = self._state / f"{name}.tmp"

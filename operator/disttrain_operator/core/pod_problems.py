@@ -20,7 +20,7 @@ _NOT_ALLOWED = re.compile(
 )
 _REFUSED_IMAGE = re.compile(
     r"not found|manifest unknown|name unknown|does not exist|unauthorized|forbidden|denied|no match for platform|"
-    r"no matching manifest|no basic auth credentials",
+    r"no matching manifest|no basic auth credentials|lookup \S+\.invalid[ :]",
     re.IGNORECASE,
 )
 _RATE_LIMIT = re.compile(r"too ?many ?requests|rate limit|(rate|QPS) exceeded", re.IGNORECASE)

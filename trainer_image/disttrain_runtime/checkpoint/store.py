@@ -66,6 +66,7 @@ from disttrain_runtime.rank.reporting import Reporter
 from disttrain_runtime.run_record import Action, RunRecord, build_record
 from disttrain_runtime.system.durable import replace_file, sync_directory
 from disttrain_runtime.system.mounts import find_mount
+from disttrain_runtime.system.redaction import redact_message
 from disttrain_runtime.system.schedule import PeriodicSchedule, StepTime
 from disttrain_runtime.system.wording import choose_wording, is_local_run
 
@@ -389,7 +390,7 @@ class CheckpointStore:
         Raises:
             InexactRecoveryError: A restart would load the same checkpoint again.
         """
-        reason = reason[:_MAX_REASON_CHARS]
+        reason = redact_message(reason)[:_MAX_REASON_CHARS]
         if not digest:
             raise make_inexact_error(f"the checkpoint that the script names cannot be restored: {reason}")
         path = self._locate_rejection(digest)

@@ -11,6 +11,7 @@ import os
 import sys
 import threading
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from dataclasses import replace
 
 from typing_extensions import override
@@ -35,6 +36,7 @@ from disttrain_contract.messages import (  # fmt: skip
 from disttrain_contract.rank_protocol import BODY_TYPES, RankBody, RankEvent, encode_rank_message  # fmt: skip
 from disttrain_contract.step_times import RankTimes
 from disttrain_runtime.rank.metric_limits import MetricSelector, shorten_name
+from disttrain_runtime.system.redaction import redact_message
 
 logger = logging.getLogger(__name__)
 _package_logger = logging.getLogger("disttrain_runtime")
@@ -178,6 +180,10 @@ class _FallbackHandler(logging.Handler):
 
     @override
     def emit(self, record: logging.LogRecord) -> None:
+        with suppress(Exception):  # The handler that formats a malformed record reports it.
+            text = self.format(record)
+            if (redacted := redact_message(text)) != text:  # The handlers of the root logger get this record next.
+                record.msg, record.args, record.exc_info, record.exc_text = redacted, None, None, None
         if not (_package_logger.propagate and logging.getLogger().handlers):
             try:
                 sys.stdout.write(self.format(record) + "\n")

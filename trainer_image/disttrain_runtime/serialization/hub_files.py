@@ -12,6 +12,8 @@ from typing import Any
 
 from torch import nn
 
+from disttrain_runtime.system.redaction import redact_config_file
+
 MODELING = "transformers.modeling_utils"
 GENERATION_CONFIG = "generation_config.json"
 
@@ -53,10 +55,11 @@ def encode_adapter_config(config: Any, base: nn.Module, origin: str | None) -> b
 
 
 def capture_files(save: Callable[[str], object]) -> dict[str, bytes]:
-    """Return the files that a function writes to a folder."""
+    """Return the files that a function writes to a folder, without the credentials in its configurations."""
     with tempfile.TemporaryDirectory() as folder:
         save(folder)
-        return {p.relative_to(folder).as_posix(): p.read_bytes() for p in Path(folder).rglob("*") if p.is_file()}
+        files = {p.relative_to(folder).as_posix(): p.read_bytes() for p in Path(folder).rglob("*") if p.is_file()}
+    return {name: redact_config_file(name, data) for name, data in files.items()}
 
 
 def is_instance(value: object, module: str, name: str) -> bool:

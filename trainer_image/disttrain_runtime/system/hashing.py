@@ -13,13 +13,13 @@ from __future__ import annotations
 import hashlib
 import hmac
 import json
-import os
 import re
 from collections.abc import Callable, Iterator, Mapping
 from functools import lru_cache
 from typing import Any
 
 from disttrain_contract.credentials import list_secret_values, redact_text
+from disttrain_runtime.system.redaction import list_secrets
 
 _PLAIN = re.compile(r"[0-9a-f]{16}")
 _SEALED = re.compile(r"([0-9a-f]{16}):[0-9a-f]{16}")
@@ -39,12 +39,12 @@ class TextHasher:
     """Hashes strings without their credentials. Create one for each description.
 
     Args:
-        variables: The script's global variables. A credential there or in the environment counts under any name.
+        variables: The script's global variables. A credential there or in `list_secrets` counts under any name.
     """
 
     def __init__(self, variables: Mapping[str, object] | None = None) -> None:
         texts = {name: value for name, value in list((variables or {}).items()) if type(value) is str}
-        self._secrets = [*list_secret_values(os.environ), *list_secret_values(texts)]
+        self._secrets = [*list_secrets(), *list_secret_values(texts)]
 
     def __call__(self, text: str, name: str = "") -> str:
         """Return the hash of a string, given the variable, attribute or key that holds it."""

@@ -11,7 +11,7 @@ from disttrain.cli import session
 from disttrain.sdk.escape import escape_control_chars
 from disttrain.sdk.function import SCRIPT_NAME
 from disttrain.sdk.job import Job
-from disttrain_contract.credentials import find_credential
+from disttrain_contract.credentials import find_credential, redact_arguments
 from disttrain_contract.env import ResumePolicy
 from disttrain_operator.core.lifecycle.finish import can_continue, format_replacement
 from disttrain_operator.core.wording import format_count
@@ -40,7 +40,7 @@ class Invocation:
         words = [session.prog(), "run", *additions]
         words += [_format_option(name, value) for name, value in self.options if name not in omitted]
         if self.command:
-            words += ["--", shlex.join(self.command)]
+            words += ["--", shlex.join(redact_arguments(self.command))]
         return escape_control_chars(" ".join(words))
 
 

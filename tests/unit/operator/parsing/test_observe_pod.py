@@ -222,6 +222,12 @@ def test_unschedulable_reason_is_reported() -> None:
     )
 
 
+@pytest.mark.parametrize(("host", "is_refused"), [("local.invalid", True), ("registry.example.com", False)])
+def test_image_of_a_reserved_domain_will_never_be_pulled(host: str, is_refused: bool) -> None:
+    message = f'Head "https://{host}/v2/a/manifests/dev": dial tcp: lookup {host} on 10.0.0.1:53: no such host'
+    assert classify_wait("ErrImagePull", message).is_image_refused == is_refused
+
+
 @pytest.mark.parametrize("index", ["x", "", "-1", "1" * 12, None, "²"])
 def test_pod_without_valid_index_is_foreign(index: Any) -> None:
     found = make_raw_pod()

@@ -98,6 +98,23 @@ def test_changed_run_is_refused(job_dir: Path, change: dict[str, Any], differenc
     assert read_files(job_dir) == before
 
 
+@pytest.mark.parametrize(
+    ("entrypoint", "args"),
+    [("a:build", ("--password", "{}")), ("python a.py --password", ("{}",)), ("python a.py db.password={} -v", ())],
+)
+def test_record_has_no_password_but_notices_another(tmp_path: Path, entrypoint: str, args: tuple[str, ...]) -> None:
+    def describe(uid: str, password: str) -> RunRecord:
+        words = tuple(word.format(password) for word in args)
+        return RunRecord(job_uid=uid, entrypoint=entrypoint.format(password), args=words)
+
+    commit_fake_checkpoint(start(tmp_path, describe("first", "summer2024")), 60)
+    start(tmp_path, describe("second", "summer2024"))
+    assert "summer" not in (tmp_path / "run.json").read_text()
+    with pytest.raises(RunChangedError, match="redacted") as error:
+        start(tmp_path, describe("third", "winter2025"))
+    assert "winter" not in str(error.value)
+
+
 def test_unknown_digest_is_not_a_difference() -> None:
     assert list(list_differences(OLD, replace(SAME, image_digest=""))) == []
 

@@ -32,6 +32,7 @@ from disttrain_contract.messages import (
 )
 from disttrain_contract.names import STREAM_PATH
 from disttrain_contract.truncation import encode_within, truncate_report
+from disttrain_runtime.system.redaction import redact_report
 
 logger = logging.getLogger(__name__)
 _FIRST_DELAY, _MAX_DELAY = 0.1, 5.0
@@ -205,7 +206,7 @@ class OperatorClient:
         sent: Report | None = None
         while True:
             flush = self._flush
-            report = truncate_report(self._report())
+            report = truncate_report(redact_report(self._report()))
             if sent is None or flush is not None or strip_ages(report) != strip_ages(sent):
                 await connection.send(encode_within(report, MAX_MESSAGE_BYTES))
                 sent = report

@@ -23,6 +23,7 @@ from disttrain_contract.log_lines import add_rank
 from disttrain_contract.messages import Failure
 from disttrain_contract.paths import agent_log_file, log_file, stacks_file
 from disttrain_runtime.agent.launching.launch import RankSpec
+from disttrain_runtime.system.redaction import redact_message
 
 logger = logging.getLogger(__name__)
 
@@ -193,7 +194,7 @@ class _LogHandler(logging.Handler):
         self._write = write
 
     def emit(self, record: logging.LogRecord) -> None:  # type: ignore[explicit-override]
-        self._write(f"{AGENT_PREFIX}{self.format(record)}".encode(errors="replace"), record.levelno)
+        self._write(f"{AGENT_PREFIX}{redact_message(self.format(record))}".encode(errors="replace"), record.levelno)
 
 
 class PodOutput:
@@ -228,6 +229,8 @@ class PodOutput:
 
     def _write_to_volume(self, path: str, data: bytes) -> None:
         """Write to a log file. This runs on the writer's thread, because `is_refused` reads a volume that may hang."""
+        # Under torchrun, a token that the script prints would reach no file.
+        data = redact_message(data.decode(errors="surrogateescape")).encode(errors="surrogateescape")
         if path == self._agent_path:  # It also says why a job was refused.
             self._agent_files.write(path, data)
             return

@@ -15,11 +15,12 @@ from disttrain_contract.failures import FailureClass
 from disttrain_contract.messages import Failure
 from disttrain_contract.paths import TERMINATION_LOG_BYTES
 from disttrain_contract.truncation import encode_within
+from disttrain_runtime.system.redaction import redact_report
 
 
 def write_termination_message(report: Report, path: PurePosixPath) -> None:
     """Write the report to the file that the kubelet has created. Errors, including a missing file, are ignored."""
-    _write_message(encode_within(report, TERMINATION_LOG_BYTES).encode(), path)
+    _write_message(encode_within(redact_report(report), TERMINATION_LOG_BYTES).encode(), path)
 
 
 def write_provisional_message(path: PurePosixPath) -> None:

@@ -34,7 +34,7 @@ from typing_extensions import override
 
 from disttrain_runtime.errors import RecoveryError
 from disttrain_runtime.instrumentation.unprotected import ignore_training
-from disttrain_runtime.integrations.lightning import files, resize, resume, shards, snapshot, support
+from disttrain_runtime.integrations.lightning import files, hparams, resize, resume, shards, snapshot, support
 from disttrain_runtime.integrations.lightning.data import DataTracker
 from disttrain_runtime.integrations.lightning.resume import ResumePoint
 from disttrain_runtime.integrations.lightning.roots import InitialObjects, find_state_roots
@@ -97,7 +97,7 @@ _SIGNALS = Patch(
 )
 _CONNECTOR = Patch(
     "lightning.pytorch.trainer.connectors.checkpoint_connector:_CheckpointConnector.{restore_loops, "
-    "restore_datamodule, _restore_modules_and_callbacks}",
+    "restore_datamodule, _restore_modules_and_callbacks, resume_start, dump_checkpoint}",
     feature=Feature.LIGHTNING,
     scope=Scope.BLOCK,
 )
@@ -264,6 +264,7 @@ class FitCall(SessionClient):
                 patches.callback(self._undo_scaling)
                 steps: dict[str, Handler] = {
                     "_restore_modules_and_callbacks": self._restore_modules,
+                    "resume_start": self._load_with_credentials,
                     "restore_loops": _skip,
                     "restore_datamodule": self._restore_datamodule,
                 }
@@ -344,6 +345,11 @@ class FitCall(SessionClient):
                 draft.catch_collective_errors(),
                 preserve_rng(),
                 shards.keep_optimizers_empty(trainer) if self._is_parallel else nullcontext(),
+                _CONNECTOR.apply(
+                    lambda dump, *args, **kwargs: hparams.remove_credentials(trainer, dump(*args, **kwargs)),
+                    owner=trainer._checkpoint_connector,
+                    name="dump_checkpoint",
+                ),
             ):
                 type(trainer).save_checkpoint(trainer, path, False)
         shared = self._capture_shared()
@@ -369,7 +375,11 @@ class FitCall(SessionClient):
     def _dump_checkpoint(self) -> dict[str, Any]:
         with preserve_rng():  # This runs hooks of the script at steps at which they would not run otherwise.
             checkpoint: dict[str, Any] = self._trainer._checkpoint_connector.dump_checkpoint(False)
-        return checkpoint
+        return hparams.remove_credentials(self._trainer, checkpoint)
+
+    def _load_with_credentials(self, load: Handler, *args: Any, **kwargs: Any) -> None:
+        load(*args, **kwargs)
+        hparams.restore_credentials(self._trainer, self._trainer._checkpoint_connector._loaded_checkpoint)
 
     def _read_gradients(self) -> dict[str, Tensor]:
         """Return the gradients that a batch with manual optimization leaves to the next one."""

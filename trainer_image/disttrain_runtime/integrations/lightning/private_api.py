@@ -18,6 +18,7 @@ _TRAINER: Requirements = {
     "_checkpoint_connector.restore": "checkpoint_path",
     "_checkpoint_connector.restore_datamodule": "",
     "_checkpoint_connector.restore_loops": "",
+    "_checkpoint_connector.resume_start": "checkpoint_path",
     "_data_connector": None,
     "_data_connector._prepare_dataloader": "dataloader shuffle mode",
     "_logger_connector": None,

@@ -1,4 +1,7 @@
-"""Leaves the large files of a trainer's checkpoint to the thread that writes them from the snapshot."""
+"""Intercepts the files of a checkpoint that the trainer writes only for disttrain.
+
+The large ones are left to the thread that writes them from the snapshot, and the settings lose their credentials.
+"""
 
 from __future__ import annotations
 
@@ -11,6 +14,7 @@ from typing import Any
 
 from disttrain_runtime.recovery.save import Draft
 from disttrain_runtime.system.patching import Feature, Handler, Patch, Scope
+from disttrain_runtime.system.redaction import redact_config_file, redact_settings
 
 _SAVE_METHODS = ("_save_checkpoint", "save_model", "_save", "_save_optimizer_and_scheduler", "_save_rng_state")
 _KNOWN_PACKAGES = ("transformers", "peft", "trl", "huggingface_hub")
@@ -56,7 +60,22 @@ def defer_large_files(trainer: Any, draft: Draft) -> Iterator[None]:
             for name in ("transformers.modeling_utils", "peft.peft_model"):
                 if (module := sys.modules.get(name)) is not None:
                     patches.enter_context(_IMPORTED_SAVE_FILE.apply(save_file, owner=module))
+        patches.enter_context(_remove_credentials(trainer, folder))
         yield
+
+
+@contextmanager
+def _remove_credentials(trainer: Any, folder: Path) -> Iterator[None]:
+    """Filter the arguments and the configurations that the trainer saves into `folder`. A resume reads neither."""
+
+    def save(original: Handler, obj: object, *args: Any, **kwargs: Any) -> None:
+        original(redact_settings(obj) if obj is trainer.args else obj, *args, **kwargs)
+
+    with _SAVE.apply(save):
+        yield
+    for path in folder.glob("*config.json") if trainer.args.should_save else ():
+        if (redacted := redact_config_file(path.name, data := path.read_bytes())) != data:
+            path.write_bytes(redacted)
 
 
 def _has_known_methods(trainer: Any) -> bool:

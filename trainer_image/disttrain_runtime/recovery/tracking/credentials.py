@@ -1,8 +1,8 @@
 """Encrypts the credentials in an encoded value, such as an access token that a script renews during training.
 
 Under torchrun they would exist only in memory, but a snapshot or a checkpoint may reach a volume and a bucket. The key
-is the job's secret, which is stored nowhere. So the job's own restarts get their credentials back, and a later job
-keeps the values that its own set-up has given them.
+is the job's secret, which is in none of its files. So the job's own restarts get their credentials back, and a
+later job keeps the values that its own set-up has given them.
 
 The cipher is deterministic, so that equal values have equal encodings: a keyed hash of the text authenticates it and
 selects the key stream, as in SIV (Rogaway and Shrimpton 2006). It needs only the standard library, as any image must.
@@ -21,6 +21,7 @@ from typing import Any
 
 from disttrain_contract import env
 from disttrain_contract.credentials import find_credential
+from disttrain_runtime.system.redaction import list_secrets
 
 logger = logging.getLogger(__name__)
 
@@ -42,7 +43,7 @@ def encrypt_credentials(node: Any, name: str = "") -> Any:
     """Return the nodes of an `Encoder` with each credential encrypted. `name` is the variable or key of the value."""
     if type(node) is str:
         find = _find_cached_credential if len(node) <= _MAX_CACHED_LENGTH else find_credential
-        if (name or len(node) >= _MIN_UNNAMED_LENGTH) and find(node, name):
+        if (name or len(node) >= _MIN_UNNAMED_LENGTH) and (find(node, name) or _has_own_secret(node)):
             return _encrypt(node)
         return node
     if type(node) is dict:
@@ -53,14 +54,26 @@ def encrypt_credentials(node: Any, name: str = "") -> Any:
         return {"keys": encrypt_credentials(keys), "values": named}
     if type(node) is not list or not (types := set(map(type, node))) & {str, list, dict}:
         return node
-    if len(node) > _MAX_SEARCHED_ITEMS and types == {str} and not find_credential("\n".join(node)):
-        return node
+    if len(node) > _MAX_SEARCHED_ITEMS and types == {str}:
+        joined = "\n".join(node)
+        if not (find_credential(joined) or _has_own_secret(joined)):
+            return node
     return [encrypt_credentials(item) for item in node]
 
 
 def decrypt_credentials(text: str, name: str) -> str:
     """Invert `encrypt_credentials` in the JSON text of its result. Those of another job become placeholders."""
     return _ENCRYPTED.sub(lambda match: _decrypt(bytes.fromhex(match[1]), name), text)
+
+
+def _has_own_secret(text: str) -> bool:
+    return any(secret in text for secret in _list_own_secrets())
+
+
+@cache
+def _list_own_secrets() -> list[str]:
+    """Return the values of the secret variables and options. A word or a number may as well be part of the data."""
+    return [secret for secret in list_secrets() if not (secret.isalpha() or secret.isdigit())]
 
 
 def _encrypt(text: str) -> str:

@@ -1,0 +1,65 @@
+"""The filter removes credentials from copies, and leaves everything else as it is."""
+
+from __future__ import annotations
+
+import json
+import logging
+import pickle
+import sys
+from argparse import Namespace
+from collections import OrderedDict
+from typing import NamedTuple
+
+import pytest
+
+from disttrain_contract.agent_protocol import AgentState, Report
+from disttrain_contract.messages import Checkpoint, FileWarning
+from disttrain_runtime.rank.reporting import configure_logging
+from disttrain_runtime.system.redaction import redact_config_file, redact_message, redact_report, redact_settings
+from support.tokens import HUGGING_FACE
+
+
+class Login(NamedTuple):
+    user: str
+    code: str | None
+
+
+@pytest.fixture(autouse=True)
+def set_secrets(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("DB_PASSWORD", "summer2024")
+    monkeypatch.setenv("STORE_CREDENTIALS", "default")
+    monkeypatch.setattr(sys, "argv", ["train.py", "--api-key", "winter2025"])
+
+
+def test_settings_are_copied_without_their_credentials() -> None:
+    def describe(token: str | None, code: str | None, key: str | None) -> dict[str, object]:
+        return {"hub": token, "options": Namespace(password=key, logins=[Login("me", code)]), "a": OrderedDict(b=code)}
+
+    settings = describe(HUGGING_FACE, "summer2024", "short")
+    assert pickle.loads(pickle.dumps(redact_settings(settings))) == describe(None, None, None)
+    assert settings == describe(HUGGING_FACE, "summer2024", "short")
+
+
+def test_ordinary_settings_are_the_same_object() -> None:
+    settings: dict[str, object] = {"pad_token": "<pad>", "password": "", "prompt": "Never print password='example'."}
+    settings |= {"itself": settings, "function": print, "vocabulary": {"secret": 5}}
+    assert redact_settings(settings) is settings
+    data = json.dumps({"eos_token": "</s>"}).encode()
+    assert redact_config_file("tokenizer_config.json", data) is data
+
+
+def test_message_loses_the_values_of_variables_and_options() -> None:
+    assert redact_message("summer2024 or winter2025 by default") == "[redacted] or [redacted] by default"
+
+
+def test_report_keeps_its_paths() -> None:
+    checkpoint = Checkpoint(step=1, path="/checkpoints/summer2024", digest="", time="", incarnation=1)
+    warning = FileWarning(reason="Lost", message="summer2024")
+    report = redact_report(Report(incarnation=1, state=AgentState.FAILED, checkpoint=checkpoint, file_warning=warning))
+    assert (report.checkpoint, report.file_warning) == (checkpoint, FileWarning(reason="Lost", message="[redacted]"))
+
+
+def test_handlers_of_the_script_get_redacted_lines(caplog: pytest.LogCaptureFixture) -> None:
+    configure_logging()
+    logging.getLogger("disttrain_runtime.any").warning("cannot log in: %s", ValueError(HUGGING_FACE))
+    assert caplog.messages == ["cannot log in: [redacted]"]
