@@ -34,6 +34,8 @@ _MIN_UNNAMED_LENGTH = 10
 """Most strings are the short tags of the encoding, which this spares the search."""
 _MAX_SEARCHED_ITEMS = 256
 """The strings of a longer list are searched one by one only if they have a credential when they are joined."""
+_HEADER_START = re.compile(r"\n(?:Bearer|Basic|[Tt]oken) ")
+"""An authorization header counts only if it is a whole string, which the joined text hides."""
 _MAX_CACHED_LENGTH = 256
 _find_cached_credential = lru_cache(maxsize=4096)(find_credential)
 """Every snapshot encodes the same short strings again, such as the names of parameters."""
@@ -55,8 +57,8 @@ def encrypt_credentials(node: Any, name: str = "") -> Any:
     if type(node) is not list or not (types := set(map(type, node))) & {str, list, dict}:
         return node
     if len(node) > _MAX_SEARCHED_ITEMS and types == {str}:
-        joined = "\n".join(node)
-        if not (find_credential(joined) or _has_own_secret(joined)):
+        joined = "\n".join(["", *node])
+        if not (_HEADER_START.search(joined) or find_credential(joined) or _has_own_secret(joined)):
             return node
     return [encrypt_credentials(item) for item in node]
 
