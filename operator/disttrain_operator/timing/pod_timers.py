@@ -1,6 +1,7 @@
 """Adds durations to a job's pods: how long each has been unable to start or running, and how long ago it exited.
 
 It also marks a pod as lost if it is *overdue*: still terminating `DELETION_TIMEOUT` after the end of its grace period.
+It drops a device's fault once the pod has trained on, because a device plugin may never withdraw such a report.
 The reconciler measures these times on its own clock from the first observation, because a node's clock may differ.
 """
 
@@ -22,6 +23,8 @@ A healthy kubelet removes it within seconds. One that hangs in an unmount does n
 """
 _MAX_ATTEMPT_TIME = timedelta(minutes=3)
 """How much of the time between two failed attempts counts as waiting. The rest may have been a slow download."""
+_REPORT_DELAY = timedelta(seconds=10)
+"""How long after a device's fault the last step before it may still be reported."""
 _EPSILON = timedelta(milliseconds=1)
 
 
@@ -35,6 +38,16 @@ class _Wait:
     changed: datetime
 
 
+@dataclass(frozen=True, slots=True)
+class _DeviceFault:
+    """When a fault of a pod's device was first observed, and the pod's step once `_REPORT_DELAY` had passed."""
+
+    message: str
+    since: datetime
+    step: int | None = None
+    is_outlived: bool = False
+
+
 @dataclass(slots=True)
 class PodTimers:
     """When the state changes of one job's pods were first observed. The timers restart with the operator."""
@@ -43,6 +56,7 @@ class PodTimers:
     _deleting_since: dict[str, datetime] = field(default_factory=dict)
     _running_since: dict[str, datetime] = field(default_factory=dict)
     _waits: dict[str, _Wait] = field(default_factory=dict)
+    _faults: dict[str, _DeviceFault] = field(default_factory=dict)
     next_deadline: datetime | None = None
     """When the next terminating pod becomes overdue. The job must be reconciled again then."""
 
@@ -54,6 +68,7 @@ class PodTimers:
         }
         self._deleting_since = {p.uid: self._deleting_since.get(p.uid, now) for p in pods if p.deleting}
         self._waits = {p.uid: self._continue_wait(p, p.waiting, now) for p in pods if p.waiting is not None}
+        self._faults = {p.uid: self._continue_fault(p, p.device_fault, now) for p in pods if p.device_fault}
         deadlines = {
             p.uid: self._deleting_since[p.uid] + timedelta(seconds=p.grace_seconds) + DELETION_TIMEOUT
             for p in pods
@@ -72,7 +87,18 @@ class PodTimers:
         excess = now - wait.changed - _MAX_ATTEMPT_TIME if waiting.reason in COUNTED_BY_ATTEMPT else timedelta(0)
         return _Wait(pod.node, waiting, wait.since + max(excess, timedelta(0)), now)
 
+    def _continue_fault(self, pod: Pod, message: str, now: datetime) -> _DeviceFault:
+        fault = self._faults.get(pod.uid)
+        if fault is None or fault.message != message:
+            return _DeviceFault(message, now)
+        step = pod.report.progress.step if pod.report is not None and pod.report.progress is not None else 0
+        if fault.step is None:
+            return replace(fault, step=step) if now - fault.since >= _REPORT_DELAY else fault
+        return replace(fault, is_outlived=True) if step not in (0, fault.step) else fault
+
     def _set_durations(self, pod: Pod, now: datetime) -> Pod:
+        if (fault := self._faults.get(pod.uid)) is not None and fault.is_outlived:
+            pod = replace(pod, device_fault=None)
         if (wait := self._waits.get(pod.uid)) is not None:
             end = wait.changed if wait.waiting.reason in COUNTED_BY_ATTEMPT else now
             pod = replace(pod, waiting_seconds=(end - wait.since).total_seconds())

@@ -23,3 +23,20 @@ def test_overdue_terminating_pod_is_lost(pod: Pod) -> None:
         "a pod that tolerates every taint could be scheduled there again"
     )
     assert lost.exited_seconds == (0.0 if pod.exit is None else 36.0)
+
+
+@pytest.mark.parametrize(
+    ("steps", "expected"),
+    [
+        ((5, 6, 6, 6), "unhealthy"),
+        ((5, 6, None, None), "unhealthy"),
+        ((5, 6, 7, None), None),
+        ((None, None, 1, 1), None),
+    ],
+    ids=["late-report", "restart", "trains-on", "marked-before-start"],
+)
+def test_device_fault_beside_which_a_pod_trains_is_dropped(steps: tuple[int | None, ...], expected: str | None) -> None:
+    timers = PodTimers()
+    for minute, step in enumerate(steps):
+        (pod,) = timers.update([active(0, step=step, device_fault="unhealthy")], later(60 * minute))
+    assert pod.device_fault == expected
