@@ -21,6 +21,8 @@ from disttrain_operator.manifests.run import HOME_ENV
 from disttrain_runtime.system.devices import count_visible_gpus
 
 LOOPBACK = "127.0.0.1"
+_SHARED_GPU_DEFAULTS = {"NCCL_NET": "Socket", "NCCL_SOCKET_IFNAME": "lo", "NCCL_MNNVL_ENABLE": "0"}
+"""Keeps NCCL on the loopback interface. It would otherwise join the supposed hosts through InfiniBand or NVLink."""
 _REFERENCE = re.compile(r"\$\$|\$\(([^)]*)\)")
 _MAP_FIELD = re.compile(r"metadata\.(labels|annotations)\['(.*)'\]")
 
@@ -34,7 +36,7 @@ class WorkerEnvironment:
         output_dir: The job's directory.
         first_output_dir: The path that it had in its first run, if that is known.
         user: The user's environment.
-        gpus: The GPUs of each worker index, or nothing if the workers need not share the machine's GPUs.
+        gpus: The GPUs of each worker index, or nothing if the machine's GPUs are not divided.
         prefixes: The directories that must come first in search paths such as PATH, whatever the job sets.
     """
 
@@ -56,6 +58,9 @@ class WorkerEnvironment:
         if self.gpus:
             index = int(pod["metadata"]["labels"][labels.WORKER_INDEX])
             result["CUDA_VISIBLE_DEVICES"] = ",".join(self.gpus[index % len(self.gpus)])
+        if count_shared_gpus(self.gpus):
+            # NCCL refuses two ranks on one GPU only if they have the same host. Such a pod has one rank.
+            result = {**_SHARED_GPU_DEFAULTS, **result, "NCCL_HOSTID": pod["metadata"]["name"]}
         overrides = self._get_overrides(pod)
         for variable in container["env"]:
             name = variable["name"]
@@ -129,17 +134,35 @@ def list_gpus(environment: Mapping[str, str]) -> list[str]:
 
 
 def divide_gpus(gpus: Sequence[str], pods: int) -> list[Sequence[str]]:
-    """Give each pod its own equal share of the GPUs, because NCCL refuses two ranks on one GPU.
-
-    Raises:
-        BadInput: There are GPUs, but fewer than pods.
-    """
+    """Give each pod an equal share of the GPUs. If there are fewer GPUs than pods, several pods get the same one."""
     if not gpus or pods == 1:
         return []
-    share = len(gpus) // pods
-    if not share:
+    if share := len(gpus) // pods:
+        return [gpus[index * share : (index + 1) * share] for index in range(pods)]
+    return [[gpus[index % len(gpus)]] for index in range(pods)]
+
+
+def count_shared_gpus(shares: Sequence[Sequence[str]]) -> int:
+    """Return the number of GPUs in a result of `divide_gpus` if several pods have the same one, and otherwise 0."""
+    count = len({share[0] for share in shares})
+    return count if count < len(shares) else 0
+
+
+def assign_gpus(spec: Mapping[str, Any], user: Mapping[str, str]) -> list[Sequence[str]]:
+    """Return the GPUs of each worker index, or nothing if all workers see those of the job or of the user.
+
+    Raises:
+        BadInput: The workers share GPUs, and each has several ranks.
+    """
+    pods = spec.get("workers", 1) + spec.get("standby", 0)
+    requested = {v["name"]: v.get("value") or "" for v in spec.get("env") or () if v["name"] == "CUDA_VISIBLE_DEVICES"}
+    gpus = list_gpus({**user, **requested})
+    if requested and len(gpus) != 1:  # The script chooses among them.
+        return []
+    shares = divide_gpus(gpus, pods)
+    if count_shared_gpus(shares) and (processes := spec.get("processesPerWorker")) not in (None, "auto", 1):
         raise BadInput(
-            f"each of the {pods} workers needs its own GPU, but this machine has {len(gpus)}",
-            hint="use fewer workers, or train on the CPU with --env CUDA_VISIBLE_DEVICES=",
+            f"each of the {pods} workers needs {processes} GPUs for its ranks, but this machine has {len(gpus)}",
+            hint="use workers with one rank, which can share a GPU, or --env CUDA_VISIBLE_DEVICES= for the CPU",
         )
-    return [gpus[index * share : (index + 1) * share] for index in range(pods)]
+    return shares

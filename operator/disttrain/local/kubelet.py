@@ -190,7 +190,7 @@ class Kubelet:
         return not self._running
 
     def has_room(self, pod: Manifest) -> bool:
-        """Return whether a pod would have GPUs of its own, or needs none."""
+        """Return whether a pod is one of those among which the GPUs are divided, or needs none."""
         gpus = self._launcher.environment.gpus
         return not gpus or int(pod["metadata"]["labels"][labels.WORKER_INDEX]) < len(gpus)
 

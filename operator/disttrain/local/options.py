@@ -57,7 +57,7 @@ def adapt_options(options: JobOptions, gpus: Sequence[str], *, detach: bool) -> 
     if options.gpus is not None:
         wanted = options.gpus * (options.workers or 1)
         if wanted > len(gpus):
-            outcome = f"has {len(gpus)}, which are divided among them" if gpus else "has none, so they train on the CPU"
+            outcome = f"has {len(gpus)} for all of them" if gpus else "has none, so they train on the CPU"
             notices.append(f"--gpus asks for {wanted} in total for the workers, but this machine {outcome}")
         elif options.workers is not None or options.filename is None:  # Otherwise the file has the number of workers.
             environment["CUDA_VISIBLE_DEVICES"] = ",".join(gpus[:wanted])

@@ -15,13 +15,14 @@ from typing import Any, Protocol
 from disttrain.local.adapt import LocalJob
 from disttrain.local.api_server import LocalApiServer
 from disttrain.local.directory import OutputDirectory, get_volumes_path
-from disttrain.local.environment import LOOPBACK, WorkerEnvironment, divide_gpus, list_gpus
+from disttrain.local.environment import LOOPBACK, WorkerEnvironment, assign_gpus, count_shared_gpus
 from disttrain.local.interpreter import link_packages, select_interpreter
 from disttrain.local.kubelet import Kubelet, PodLauncher
 from disttrain.local.mount_paths import create_link
 from disttrain.local.source import hash_scripts
 from disttrain.sdk.check import with_defaults
 from disttrain.sdk.errors import BadInput
+from disttrain_operator.core.wording import format_count
 from disttrain_operator.manifests.pod import AgentEndpoint, build_pod
 from disttrain_operator.timing.clock import SteadyClock
 
@@ -99,8 +100,12 @@ def run_job(job: LocalJob, output_dir: Path, listener: RunListener, timeout: flo
 def _build_launcher(job: LocalJob, directory: OutputDirectory, listener: RunListener) -> PodLauncher:
     spec = job.manifest["spec"]
     requested = {variable["name"] for variable in spec.get("env") or ()}
-    pods = spec.get("workers", 1) + spec.get("standby", 0)
-    gpus = [] if "CUDA_VISIBLE_DEVICES" in requested else divide_gpus(list_gpus(os.environ), pods)
+    gpus = assign_gpus(spec, os.environ)
+    if shared := count_shared_gpus(gpus):
+        listener.show_notice(
+            f"the {len(gpus)} workers share {format_count(shared, 'GPU')}, so their models must fit together, "
+            "and training is slower than on separate GPUs"
+        )
     interpreter = select_interpreter(os.environ)
     prefixes = {}
     if interpreter.notice:

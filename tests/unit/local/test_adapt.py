@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import subprocess
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 import pytest
 
 from disttrain.local.adapt import LocalJob, adapt_job
-from disttrain.local.environment import WorkerEnvironment, divide_gpus, expand_references
+from disttrain.local.environment import WorkerEnvironment, assign_gpus, divide_gpus, expand_references
 from disttrain.local.mount_paths import PathReplacer, create_link
 from disttrain.local.source import hash_scripts
 from disttrain.sdk.check import with_defaults
@@ -19,6 +20,7 @@ from disttrain_contract.env import WorkerEnv
 from disttrain_operator.manifests.pod import AgentEndpoint, build_pod
 from disttrain_operator.parsing.observe import parse_job
 from disttrain_runtime.agent.launching.launch import get_job_directory
+from disttrain_runtime.system.devices import count_visible_gpus
 
 OUT = Path("/home/me/out")
 CODE = {
@@ -139,10 +141,40 @@ def test_references_expand_as_in_the_kubelet() -> None:
     assert expand_references("$(A) $$(A) $(B) $$ $A", {"A": "1"}) == "1 $(A) $(B) $ $A"
 
 
-def test_too_few_gpus_are_refused() -> None:
-    assert divide_gpus([], 2) == divide_gpus(["0", "1"], 1) == []
-    with pytest.raises(BadInput, match="each of the 2 workers needs its own GPU"):
-        divide_gpus(["0"], 2)
+@pytest.mark.parametrize(
+    ("machine", "spec", "expected"),
+    [
+        ("", {"workers": 2}, []),
+        ("0,1", {}, []),
+        ("0,1", {"workers": 2}, [["0"], ["1"]]),
+        ("0", {"workers": 2, "processesPerWorker": "auto"}, [["0"], ["0"]]),
+        ("0,1", {"workers": 2, "standby": 1}, [["0"], ["1"], ["0"]]),
+        ("0,1", {"workers": 2, "env": [{"name": "CUDA_VISIBLE_DEVICES", "value": "1"}]}, [["1"], ["1"]]),
+        ("0,1", {"workers": 2, "env": [{"name": "CUDA_VISIBLE_DEVICES", "value": "1,0"}]}, []),
+        ("0", {"workers": 2, "processesPerWorker": 2, "env": [{"name": "CUDA_VISIBLE_DEVICES"}]}, []),
+    ],
+)
+def test_gpus_are_assigned(two_gpus: None, machine: str, spec: dict[str, Any], expected: list[list[str]]) -> None:
+    assert assign_gpus(spec, {"CUDA_VISIBLE_DEVICES": machine}) == expected
+
+
+def test_workers_with_several_ranks_cannot_share_a_gpu(two_gpus: None) -> None:
+    with pytest.raises(BadInput, match="each of the 3 workers needs 2 GPUs"):
+        assign_gpus({"workers": 3, "processesPerWorker": 2}, {})
+
+
+@pytest.mark.parametrize(("gpus", "is_shared"), [("0", True), ("01", False)])
+def test_nccl_is_configured_only_for_a_shared_gpu(gpus: str, is_shared: bool) -> None:
+    result = build_environment(adapt(workers=2), {"NCCL_SOCKET_IFNAME": "eth0"}, gpus=divide_gpus(gpus, 2))
+    assert ("NCCL_HOSTID" in result, "NCCL_NET" in result) == (is_shared, is_shared)
+    assert result["NCCL_SOCKET_IFNAME"] == "eth0"
+
+
+@pytest.fixture
+def two_gpus(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    for name in ("nvidia0", "nvidia1"):
+        (tmp_path / name).touch()
+    monkeypatch.setattr("disttrain.local.environment.count_visible_gpus", partial(count_visible_gpus, dev=tmp_path))
 
 
 @pytest.mark.parametrize(
