@@ -156,7 +156,7 @@ explore-meshes: setup ## test 10 times as many random device meshes (15 minutes;
 	DISTTRAIN_MESHES=10 DISTTRAIN_MESHES_SEED=$(or $(SEED),$(shell date +%s)) $(PY) -m pytest -q -m torch tests/integration/gloo/strategies/test_matrix.py -k mesh
 
 .PHONY: test-gpu
-test-gpu: setup ## run the tests of the simulated GPU on real ones (needs two NVIDIA GPUs, and four for all cases)
+test-gpu: setup ## run the tests of the simulated GPU on real ones (needs one NVIDIA GPU, and four for all cases)
 	@$(PY) -m dev.gpu_report -q $(PYTEST_OPTIONS) tests/integration/gpu
 
 # The test environment with another torch, such as TORCH='torch==2.15.*'. Its few tests compile what they import.

@@ -1,23 +1,34 @@
 """Runs pytest on real GPUs for `make test-gpu`, and ends with a report to paste into a bug report.
 
-pytest and torch run in child processes, so that there is a report even if a driver crashes them.
+pytest and torch run in child processes, so that there is a report even if a driver crashes them. The workers run in the
+machine's own Python if its torch can use a GPU, because the locked torch may be too new for the machine's driver.
 """
 
 from __future__ import annotations
 
 import os
 import platform
+import shutil
 import subprocess
 import sys
 import tempfile
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from importlib import metadata
 from pathlib import Path
 from xml.etree import ElementTree
 
-_PACKAGES = ("disttrain", "torch", "transformers", "accelerate", "lightning")
+from disttrain.local.interpreter import select_interpreter
+from disttrain.sdk.errors import BadInput
+
+_WORKER_PYTHON = "TEST_WORKER_PYTHON"
+_CAN_TRAIN = "import sys, torch; print(sys.version_info >= (3, 11) and torch.cuda.is_available())"
+_DESCRIBE_PACKAGES = """
+import importlib.metadata, platform
+versions = {each.name.lower(): each.version for each in importlib.metadata.distributions() if each.name}
+names = ("torch", "transformers", "accelerate", "lightning")
+print(f"Python {platform.python_version()}", *(f"{name} {versions.get(name, 'missing')}" for name in names), sep=", ")
+"""
 _DESCRIBE_CUDA = """
 import torch
 nccl = ".".join(map(str, torch.cuda.nccl.version())) if torch.distributed.is_nccl_available() else None
@@ -27,35 +38,54 @@ _COMMANDS = {
     "Commit": ("git", "describe", "--always", "--dirty"),
     "GPUs": ("nvidia-smi", "--query-gpu=name,memory.total,driver_version,compute_mode", "--format=csv"),
     "Topology": ("nvidia-smi", "topo", "-m"),
-    "torch": (sys.executable, "-c", _DESCRIBE_CUDA),
 }
-_VARIABLES = ("CUDA_VISIBLE_DEVICES", "NCCL_", "TORCH_NCCL_")
+_VARIABLES = ("CUDA_VISIBLE_DEVICES", "NCCL_", "TORCH_NCCL_", "TEST_GPU_COUNT")
 _COMMAND_SECONDS = 120
 _MAX_MESSAGE_LENGTH = 300
 
 
 def main(arguments: Sequence[str]) -> int:
     """Run pytest with these arguments, print the report, and return pytest's exit code."""
+    python = select_worker_python(os.environ)
+    try:
+        select_interpreter({**os.environ, "PATH": str(Path(python).parent)})
+    except BadInput as error:  # Every test would fail with it.
+        sys.exit(f"{error}: {error.hint}")
     with tempfile.TemporaryDirectory() as folder:
         junit_file = Path(folder, "results.xml")
         command = [sys.executable, "-m", "pytest", *arguments, f"--junitxml={junit_file}"]
-        process = subprocess.Popen(command, env=os.environ | {"TEST_GPUS": "real"})
+        process = subprocess.Popen(command, env=os.environ | {"TEST_GPUS": "real", _WORKER_PYTHON: python})
         while process.returncode is None:
             with suppress(KeyboardInterrupt):  # pytest gets Ctrl-C too, and then writes the results that it has.
                 process.wait()
         results = describe_results(junit_file)
-    report = "\n".join([*describe_machine(), f"Exit code of pytest: {process.returncode}", *results])
+    report = "\n".join([*describe_machine(python), f"Exit code of pytest: {process.returncode}", *results])
     print(f"\nPaste this into a bug report, after removing any private paths or host names:\n\n```text\n{report}\n```")
     return process.returncode
 
 
-def describe_machine() -> list[str]:
+def select_worker_python(environment: Mapping[str, str]) -> str:
+    """Return TEST_WORKER_PYTHON, or else the `python` on the PATH if it can use a GPU, or else this interpreter."""
+    chosen = environment.get(_WORKER_PYTHON)
+    found = shutil.which(chosen or "python", path=environment.get("PATH"))
+    if chosen and not (found and Path(found).with_name("python").exists()):
+        sys.exit(f"{_WORKER_PYTHON} is {chosen}, but it must be the program `python` of a Python environment")
+    # The interpreters of virtual environments are links to the same file, so their directories are compared.
+    if found is None or Path(found).parent.samefile(Path(sys.executable).parent):
+        return sys.executable
+    return (
+        str(Path(found).absolute()) if chosen or _read_output((found, "-c", _CAN_TRAIN)) == "True" else sys.executable
+    )
+
+
+def describe_machine(python: str) -> list[str]:
     """Return the report's lines about the software, the GPUs and the variables that affect them."""
     variables = [f"{name}={value}" for name, value in sorted(os.environ.items()) if name.startswith(_VARIABLES)]
     return [
         f"System: {platform.platform()}, Python {platform.python_version()}",
-        f"Packages: {', '.join(f'{name} {_read_version(name)}' for name in _PACKAGES)}",
+        f"Workers: {python}, {_read_output((python, '-c', _DESCRIBE_PACKAGES))}",
         *(f"{title}: {_read_output(command)}" for title, command in _COMMANDS.items()),
+        f"torch: {_read_output((python, '-c', _DESCRIBE_CUDA))}",
         f"Variables: {' '.join(variables) or 'none'}",
     ]
 
@@ -65,7 +95,7 @@ def describe_results(junit_file: Path) -> list[str]:
     try:
         root = ElementTree.parse(junit_file)
     except OSError, ElementTree.ParseError:
-        return ["Tests: no results. pytest crashed, or did not start them. They need at least two visible GPUs."]
+        return ["Tests: no results. pytest crashed, or did not start them. They need a visible GPU."]
     passed = 0
     failures = []
     skips: Counter[str] = Counter()
@@ -86,13 +116,6 @@ def describe_results(junit_file: Path) -> list[str]:
 
 def _format_message(element: ElementTree.Element) -> str:
     return " ".join(element.get("message", "").split())[:_MAX_MESSAGE_LENGTH]
-
-
-def _read_version(package: str) -> str:
-    try:
-        return metadata.version(package)
-    except metadata.PackageNotFoundError:
-        return "missing"
 
 
 def _read_output(command: Sequence[str]) -> str:

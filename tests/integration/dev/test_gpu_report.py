@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from pathlib import Path
 
 import pytest
@@ -48,3 +49,22 @@ def test_report_is_last(
     assert f"Tests: {expected}" in report and rest == "\n"
     assert "cannot run nvidia-smi" in report and "no libcuda" in report
     assert "NCCL_DEBUG=INFO" in report and "hidden" not in report
+
+
+@pytest.mark.parametrize(
+    ("answer", "is_chosen", "is_used"),
+    [("echo True", False, True), ("echo False", False, False), ("exit 1", False, False), ("exit 1", True, True)],
+)
+def test_workers_use_the_machines_python_if_it_sees_a_gpu(
+    tmp_path: Path, answer: str, is_chosen: bool, is_used: bool
+) -> None:
+    python = tmp_path / "python"
+    python.write_text(f"#!/bin/sh\n{answer}")
+    python.chmod(0o755)
+    environment = {"PATH": str(tmp_path), "TEST_WORKER_PYTHON": str(python) * is_chosen}
+    assert gpu_report.select_worker_python(environment) == (str(python) if is_used else sys.executable)
+
+
+def test_missing_python_is_refused() -> None:
+    with pytest.raises(SystemExit, match="TEST_WORKER_PYTHON is /no/python"):
+        gpu_report.select_worker_python({"TEST_WORKER_PYTHON": "/no/python"})

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import multiprocessing
 import os
+import sys
 from collections.abc import Callable, Iterator
 from concurrent.futures import ProcessPoolExecutor
 from pathlib import Path
@@ -12,15 +13,14 @@ from unittest import mock
 
 import pytest
 
-from disttrain.local.environment import list_gpus
-from support.gpu.jobs import USES_REAL_GPUS, GpuJobs, build_gpu_environment
-from support.harness.local_run import build_environment
+from support.gpu.jobs import USES_REAL_GPUS, GpuJobs, build_gpu_environment, count_gpus
+from support.harness.local_run import WORKER_PYTHON, build_environment
 
 
 def pytest_configure() -> None:
-    if USES_REAL_GPUS and (count := len(list_gpus(os.environ))) < 2:
+    if USES_REAL_GPUS and not count_gpus():
         raise pytest.UsageError(
-            f"no tests ran: they need at least two NVIDIA GPUs, and this machine has {count or 'none'}. "
+            "no tests ran: they need an NVIDIA GPU, and this machine has none. "
             "Check nvidia-smi and CUDA_VISIBLE_DEVICES, or use the simulated GPU with make test-integration."
         )
 
@@ -28,6 +28,8 @@ def pytest_configure() -> None:
 @pytest.fixture(scope="session")
 def call_on_gpus() -> Iterator[Callable[..., Any]]:
     """Return `call(function, *args)`, which runs in a process whose fork server starts ranks that see two GPUs."""
+    if sys.executable != WORKER_PYTHON:
+        pytest.skip("its ranks are forked from pytest, so it needs TEST_WORKER_PYTHON=.venv/bin/python")
     with ProcessPoolExecutor(1, multiprocessing.get_context("spawn")) as executor:
         with mock.patch.dict(os.environ, build_environment(build_gpu_environment())):
             executor.submit(os.getpid).result()  # The first call starts the process.

@@ -4,19 +4,26 @@ from __future__ import annotations
 
 import re
 import subprocess
-import sys
 
 import pytest
 
 from support.gpu.jobs import PROGRAMS, USES_REAL_GPUS, build_gpu_environment, simulator_only
-from support.harness.local_run import ONE_POD, OUT, SCRIPTS, LocalRun, build_environment, reference_digests
+from support.harness.local_run import (
+    ONE_POD,
+    OUT,
+    SCRIPTS,
+    WORKER_PYTHON,
+    LocalRun,
+    build_environment,
+    reference_digests,
+)
 
 pytestmark = [pytest.mark.torch, pytest.mark.more]
 real_only = pytest.mark.skipif(not USES_REAL_GPUS, reason="the simulated GPU has no graphs and no speed")
 
 
 def run_check(case, folder):
-    command = [sys.executable, PROGRAMS / "background_copies.py", case]
+    command = [WORKER_PYTHON, PROGRAMS / "background_copies.py", case]
     env = build_environment(build_gpu_environment(1))
     return subprocess.run(
         command, env=env, cwd=folder, check=True, timeout=300, stdout=subprocess.PIPE, text=True

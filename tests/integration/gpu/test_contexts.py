@@ -11,5 +11,5 @@ pytestmark = pytest.mark.torch
 
 @pytest.mark.more
 def test_each_rank_of_a_trainer_has_one_context(gpus):
-    run = gpus.run("contexts", snapshot_steps=1, **ONE_POD)
+    run = gpus.run("contexts", snapshot_steps=1, devices=2, **ONE_POD)
     assert sorted(re.findall(r"CONTEXTS (.*)", run.log)) == ["0 [0]", "1 [1]"]

@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 import subprocess
-import sys
 
 import pytest
 
 from support.gpu.jobs import DEVICE_TYPE, PROGRAMS, build_gpu_environment
-from support.harness.local_run import build_environment
+from support.harness.local_run import WORKER_PYTHON, build_environment
 
 pytestmark = [pytest.mark.torch, pytest.mark.more, pytest.mark.timeout(400)]
 
@@ -16,5 +15,5 @@ pytestmark = [pytest.mark.torch, pytest.mark.more, pytest.mark.timeout(400)]
 @pytest.mark.parametrize("device", ["cpu", DEVICE_TYPE])
 def test_delay_is_attributed(device, tmp_path):
     env = build_environment({} if device == "cpu" else build_gpu_environment())
-    launcher = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node=2"]
+    launcher = [WORKER_PYTHON, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node=2"]
     subprocess.run([*launcher, PROGRAMS / "step_parts.py", device], env=env, cwd=tmp_path, check=True, timeout=360)

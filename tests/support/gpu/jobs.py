@@ -1,5 +1,8 @@
 """Runs the programs in `programs/` as local jobs on simulated or real GPUs. Tests use the fixture `gpus`.
 
+On a machine with fewer GPUs than ranks, the ranks become workers that share them. TEST_GPU_COUNT limits the GPUs, also
+the simulated ones.
+
 Example:
     run = gpus.run("own_loop", "kill", snapshot_steps=5, env={"SIMGPU_CONNECT_SECONDS": "3"})
     assert parse_results(run.log) == parse_results(gpus.run_undisturbed("own_loop"))
@@ -15,8 +18,11 @@ import hashlib
 import json
 import os
 import re
+import subprocess
+import sys
 from collections.abc import Mapping
 from dataclasses import dataclass
+from functools import cache
 from pathlib import Path
 from typing import Any
 
@@ -25,8 +31,8 @@ import pytest
 from dev.cluster.command import ClusterError
 from disttrain.local.environment import list_gpus
 from support.cases import skip_unless_ci
-from support.gpu.simulator import build_simulator_environment
-from support.harness.local_run import ONE_POD, LocalRun
+from support.gpu.simulator import MAX_DEVICES, build_simulator_environment
+from support.harness.local_run import ONE_POD, WORKER_PYTHON, LocalRun
 
 PROGRAMS = Path(__file__).with_name("programs")
 USES_REAL_GPUS = os.environ.get("TEST_GPUS") == "real"
@@ -34,17 +40,37 @@ DEVICE_TYPE = "cuda" if USES_REAL_GPUS else "simgpu"
 simulator_only = pytest.mark.skipif(USES_REAL_GPUS, reason="needs the simulated GPU")
 
 
+def count_gpus() -> int:
+    """Return the number of GPUs that the tests may use."""
+    count = len(list_gpus(os.environ)) if USES_REAL_GPUS else MAX_DEVICES
+    return min(count, int(os.environ.get("TEST_GPU_COUNT", count)))
+
+
 def build_gpu_environment(devices: int = 2) -> dict[str, str]:
-    """Return the variables that give a process this many GPUs. Skip the test if there are too few real ones."""
+    """Return the variables that give a process this many GPUs. Skip the test if there are too few."""
+    if count_gpus() < devices:
+        pytest.skip(f"needs {devices} GPUs, and this machine has {count_gpus()}")
     if not USES_REAL_GPUS:
         try:
             return build_simulator_environment(devices)
         except (ClusterError, RuntimeError) as missing_compiler:
             skip_unless_ci(str(missing_compiler))
-    found = list_gpus(os.environ)
-    if len(found) < devices:
-        pytest.skip(f"needs {devices} GPUs, and this machine has {len(found)}")
-    return {"CUDA_VISIBLE_DEVICES": ",".join(found[:devices]), "CUBLAS_WORKSPACE_CONFIG": ":4096:8"}
+    return {"CUDA_VISIBLE_DEVICES": ",".join(list_gpus(os.environ)[:devices]), "CUBLAS_WORKSPACE_CONFIG": ":4096:8"}
+
+
+def skip_without_libraries(program: Path) -> None:
+    """Skip the test if the workers run in another Python, which lacks a framework that the program imports."""
+    if sys.executable != WORKER_PYTHON:
+        for name in re.findall(r"^(?:from|import) (transformers|lightning)\b", program.read_text(), re.MULTILINE):
+            for needed in (name, "accelerate") if name == "transformers" else (name,):
+                if not _is_installed(needed):
+                    pytest.skip(f"the workers' Python lacks {needed}")
+
+
+@cache
+def _is_installed(package: str) -> bool:
+    probe = f"import importlib.util, sys; sys.exit(importlib.util.find_spec({package!r}) is None)"
+    return subprocess.run([WORKER_PYTHON, "-c", probe], check=False).returncode == 0
 
 
 def parse_results(log: str) -> dict[int, str]:
@@ -88,7 +114,7 @@ class GpuJobs:
             cases: Faults and options, separated by spaces. See `programs/common.py`.
             snapshot_steps: See `LocalRun`.
             env: Further variables, such as SIMGPU_CONNECT_SECONDS.
-            devices: The GPUs of the machine. The default is one per rank.
+            devices: The GPUs that the test needs. The default is one per rank, or as many as there are.
             spec: Fields of the job's spec.
         """
         spec.setdefault("workers", 2)
@@ -96,9 +122,15 @@ class GpuJobs:
             spec["entrypoint"] = "support.gpu.programs.task:build"
         else:
             spec["command"] = ["python", program if isinstance(program, Path) else PROGRAMS / f"{program}.py"]
+            skip_without_libraries(spec["command"][1])
         if program == "own_loop":
             spec["recovery"] = {"resumeLoops": True, **spec.get("recovery", {})}
-        gpus = build_gpu_environment(devices or spec["workers"] * spec.get("processesPerWorker", 1))
+        ranks = spec["workers"] * spec.get("processesPerWorker", 1)
+        can_share = 1 in (spec["workers"], spec.get("processesPerWorker", 1))  # Other tests are about their layout.
+        if devices is None and can_share and count_gpus() < ranks:
+            spec |= {"workers": ranks, "processesPerWorker": 1}
+            devices = count_gpus()
+        gpus = build_gpu_environment(devices or ranks)
         return LocalRun(
             self.folder, env={**gpus, "TEST_CASES": cases, **(env or {})}, snapshot_steps=snapshot_steps, **spec
         )

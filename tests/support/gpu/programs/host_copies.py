@@ -4,7 +4,6 @@ import copy
 import os
 import sys
 
-import pytest
 import torch
 import xxhash
 
@@ -108,6 +107,8 @@ def check_paged():
 
 
 def check_unpinned():
+    import pytest  # The other checks also run in a Python without it.
+
     os.environ["SIMGPU_NO_PINNING"] = "1"
     values = torch.arange(4.0)
     with pytest.raises(RuntimeError, match="out of memory"):
