@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 import subprocess
-import sys
 
 import pytest
 
 from support.gpu.jobs import PROGRAMS, USES_REAL_GPUS, build_gpu_environment
-from support.harness.local_run import build_environment
+from support.harness.local_run import WORKER_PYTHON, build_environment
 
 pytestmark = pytest.mark.torch
 
@@ -24,4 +23,4 @@ def test_direct_copies(tmp_path):
     if not USES_REAL_GPUS:
         checks += ["host_copies_only_samples", "plain_copy_takes_over", "failed_background_copy_is_discarded"]
     env = build_environment(build_gpu_environment(1 if USES_REAL_GPUS else 2))
-    subprocess.run([sys.executable, PROGRAMS / "direct_copies.py", *checks], env=env, cwd=tmp_path, check=True)
+    subprocess.run([WORKER_PYTHON, PROGRAMS / "direct_copies.py", *checks], env=env, cwd=tmp_path, check=True)

@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 import subprocess
-import sys
 
 import pytest
 
 from support.gpu.jobs import PROGRAMS, USES_REAL_GPUS, build_gpu_environment, list_restored_snapshots, parse_results
-from support.harness.local_run import build_environment, find_condition
+from support.harness.local_run import WORKER_PYTHON, build_environment, find_condition
 
 pytestmark = pytest.mark.torch
 
@@ -26,7 +25,7 @@ def test_state_of_one_process(tmp_path):
     if not USES_REAL_GPUS:
         checks += ["other_streams_are_awaited", "posted_receive_does_not_block"]
     env = build_environment(build_gpu_environment(2))
-    subprocess.run([sys.executable, PROGRAMS / "restored_devices.py", *checks], env=env, cwd=tmp_path, check=True)
+    subprocess.run([WORKER_PYTHON, PROGRAMS / "restored_devices.py", *checks], env=env, cwd=tmp_path, check=True)
 
 
 @pytest.mark.more
