@@ -4,8 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from functools import cache
+from unittest import mock
 
 import pytest
+import typer
 
 from disttrain.cli.main import run
 
@@ -25,11 +28,14 @@ class CliResult:
 
 
 Cli = Callable[..., CliResult]
+_get_command = cache(typer.main.get_command)
+"""Building the parsers of all commands takes longer than most commands."""
 
 
 def run_cli(args: Sequence[str], capfd: pytest.CaptureFixture[str]) -> CliResult:
     """Run one command, discarding any output that was captured before it."""
     capfd.readouterr()
-    code = run(list(args))
+    with mock.patch.object(typer.main, "get_command", _get_command):
+        code = run(list(args))
     captured = capfd.readouterr()
     return CliResult(code, captured.out, captured.err)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import gc
 import signal
+import sys
 from collections.abc import Iterator
 
 import pytest
@@ -25,7 +26,8 @@ def _freeze_objects() -> None:
     gc.freeze()
 
 
-@pytest.fixture
+@pytest.fixture(autouse=True)
 def without_library_search(monkeypatch: pytest.MonkeyPatch) -> None:
     """Keep ranks from searching the modules of all unit tests. `test_library_generators.py` tests that search."""
-    monkeypatch.setattr("disttrain_runtime.recovery.tracking.library_generators.find_generators", lambda ignored: [])
+    if module := sys.modules.get("disttrain_runtime.recovery.tracking.library_generators"):  # It imports torch.
+        monkeypatch.setattr(module, "find_generators", lambda ignored: [])

@@ -21,7 +21,7 @@ from support.cases import more
 from support.scenarios import early_writers
 from support.scenarios.early_writers import MOMENTS, WRITERS, Counts, Rank, count_outcomes, open_rank
 
-pytestmark = [pytest.mark.torch, pytest.mark.usefixtures("without_library_search")]
+pytestmark = pytest.mark.torch
 CPU = torch.device("cpu")
 FIRST_WRITERS = ("update_normally", "perturb_and_restore", "free_storage", "share_and_write", "flip_last_value")
 

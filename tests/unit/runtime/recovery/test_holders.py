@@ -17,7 +17,7 @@ import pytest
 from disttrain_runtime.rank.checks import Deviation
 from support.harness.tracked_state import Process, restart
 
-pytestmark = [pytest.mark.torch, pytest.mark.usefixtures("without_library_search")]
+pytestmark = pytest.mark.torch
 
 
 @pytest.fixture

@@ -47,6 +47,11 @@ LEFT_ALONE = {
 }
 
 
+@pytest.fixture
+def without_library_search() -> None:
+    """Keep the search, which the fixture of the other unit tests removes."""
+
+
 class Process:
     """Imports the library anew, and loads an export."""
 

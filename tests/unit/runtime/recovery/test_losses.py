@@ -28,7 +28,7 @@ from disttrain_runtime.recovery.tracking.carried import Export
 from disttrain_runtime.serialization.packed import PackedState
 from support.harness.tracked_state import Process, restart
 
-pytestmark = [pytest.mark.torch, pytest.mark.usefixtures("without_library_search")]
+pytestmark = pytest.mark.torch
 
 
 def open_log():
