@@ -23,6 +23,7 @@ from disttrain_contract import paths
 from disttrain_contract.messages import Checkpoint, CheckpointProblem, RemoteCopy, Restore
 from disttrain_contract.paths import MANIFEST
 from disttrain_contract.rollback import Rollback, identify_call
+from disttrain_contract.state_source import StateSource
 from disttrain_runtime.checkpoint import chosen_step, script_saves, space, stored_snapshots
 from disttrain_runtime.checkpoint.commit import convert_os_errors, describe_os_error
 from disttrain_runtime.checkpoint.fence import Fence, FenceHolder
@@ -362,11 +363,12 @@ class CheckpointStore:
     def _count_load(self, snapshot: Path) -> None:
         """Record a load before it begins, because it may end the process. Raises RejectedError after too many."""
         path = snapshot / self._locate_rejection("").name
+        source = self._identity.source
         with path.open("ab") as file:  # Its size is the count, which needs no room on a full volume.
             # A load that has failed once gets its second attempt. Without one, the operator has other reasons.
-            count = file.tell() or (MAX_SNAPSHOT_LOADS if self._identity.rejects_snapshot else 0)
+            count = file.tell() or (MAX_SNAPSHOT_LOADS if source.drops_snapshot else 0)
             file.truncate(count + 1)
-        if count >= MAX_SNAPSHOT_LOADS + (self._identity.uses_plain_resume and not self._identity.rejects_snapshot):
+        if count >= MAX_SNAPSHOT_LOADS + (source is StateSource.INCOMPLETE):
             raise RejectedError("the ranks made no new step from it")
         self._snapshot_loads = path
 

@@ -315,7 +315,7 @@ class PodMemory:
 def get_pod_memory(runtime: RankRuntime) -> PodMemory:
     """Return the memory of this rank's pod."""
     config = runtime.config
-    is_rejected = config.identity.rejects_snapshot
+    is_rejected = config.identity.source.drops_snapshot
     store = None
     if config.job_dir is not None and config.run.checkpoint.directory_outlives_pod:
         job_dir = Path(str(config.job_dir).removesuffix(config.run.stage))
