@@ -124,13 +124,11 @@ def _apply_defaults(value: Any, schema: Schema) -> Any:
 
 
 def _evaluate_rules(value: Any, schema: Schema, path: str) -> Iterator[FieldError]:
-    from cel import evaluate
-
     escaped = _escape_names(value, schema) if RULES in schema else None
     for rule in schema.get(RULES, ()):
         if "oldSelf" in rule["rule"]:
             continue  # Transition rules apply only to updates.
-        if not evaluate(rule["rule"], {"self": escaped}):
+        if not _compile_rule(rule["rule"]).execute({"self": escaped}):
             yield FieldError((path + rule.get("fieldPath", "")).lstrip("."), rule["message"])
     if isinstance(value, Mapping):
         for name, field in value.items():
@@ -140,6 +138,14 @@ def _evaluate_rules(value: Any, schema: Schema, path: str) -> Iterator[FieldErro
     elif isinstance(value, list):
         for i, item in enumerate(value):
             yield from _evaluate_rules(item, schema.get("items", {}), f"{path}[{i}]")
+
+
+@cache
+def _compile_rule(rule: str) -> Any:
+    """Return a CEL program. Compiling it takes almost all the time of a check."""
+    import cel
+
+    return cel.compile(rule)
 
 
 def _escape_names(value: Any, schema: Schema) -> Any:
