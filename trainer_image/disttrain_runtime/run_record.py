@@ -189,6 +189,12 @@ def build_refusal(location: str, recorded: RunRecord | None, run: RunRecord) -> 
     return RunChangedError(f"the checkpoints in {_shorten(location, 160)} {cause}. Nothing was trained. {advice}")
 
 
+def build_change_refusal(change: str, image: str) -> RunChangedError:
+    """Return the error for a change that only the ranks can see, given as a noun phrase."""
+    cause = f"the checkpoints are from a different run, and continuing would mix it with {change}"
+    return RunChangedError(f"{cause}. Nothing was trained. {describe_ways_forward(image)}")
+
+
 def describe_ways_forward(image: str) -> str:
     """Return how to continue from the files of a different run, and how to start over. `image` tells where it runs."""
     if image == contract.LOCAL_IMAGE:

@@ -133,7 +133,7 @@ def load_in_other_order(stage, source):
             zero.load_state_dict(open_file(f"{stage}-fp32").read()["state"])
         else:
             zero.engine.load_checkpoint(folder / f"{stage}-fp32")
-            checked.confirm_checkpoint(folder / f"{stage}-fp32", rank, is_resized=False, allows_changes=False)
+            checked.confirm_checkpoint(folder / f"{stage}-fp32", rank, is_resized=False)
     except (RecoveryError, StateMismatchError) as error:
         return str(error)
     return ""

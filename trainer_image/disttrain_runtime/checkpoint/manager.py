@@ -74,7 +74,6 @@ class StartingPoint:
         is_finished: Whether the checkpoint is the result of the call, so that nothing is left to train.
         digest: The digest of a verified checkpoint's manifest.
         stored_snapshot: The directory of a snapshot that agents have stored. It takes the place of `path`.
-        changed_settings: The names of the settings that differ from the checkpoint's, for a message.
         is_plain: Whether a checkpoint was given up for the state that the script has loaded itself.
         needs_repair: Whether the ranks must replace damaged files that they have too, and then search again.
         may_be_dry_run: Whether the start is reported only by `report_deferred_restore`. See `_may_be_dry_run`.
@@ -88,7 +87,6 @@ class StartingPoint:
     is_finished: bool = False
     digest: str = ""
     stored_snapshot: str = ""
-    changed_settings: str = ""
     is_plain: bool = False
     needs_repair: bool = False
     may_be_dry_run: bool = False
@@ -842,12 +840,3 @@ class CheckpointManager(ABC):
     def find_recorded_call(self) -> int:
         """Return the number of the directory that the current call continues, or 0 if the volume has none."""
         return 0
-
-    @property
-    def settings(self) -> dict[str, str]:
-        """The settings of the current call."""
-        return {}
-
-    def describe_changed_settings(self, earlier: dict[str, str]) -> str:
-        """Return the names of the settings that differ from the `settings` of an earlier process."""
-        return ""

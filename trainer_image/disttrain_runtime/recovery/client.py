@@ -93,7 +93,6 @@ class FromCheckpoint:
         world_size: The size of the group that wrote the checkpoint.
         digest: The digest of the checkpoint's manifest.
         has_optimizers: Whether the session has added the optimizers to the client's files.
-        changed_settings: The names of the settings that have changed since the checkpoint, for a message.
     """
 
     step: int
@@ -101,7 +100,6 @@ class FromCheckpoint:
     world_size: int
     digest: str
     has_optimizers: bool
-    changed_settings: str = ""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

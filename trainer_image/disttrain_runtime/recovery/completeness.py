@@ -9,30 +9,21 @@ The guard also keeps the `Lineage` of the live state, which says how far back th
 
 from __future__ import annotations
 
-import json
 from collections.abc import Callable, Mapping
 from contextlib import suppress
-from dataclasses import asdict, replace
-from pathlib import PurePath
+from dataclasses import replace
 from typing import NoReturn
-
-import xxhash
 
 from disttrain_contract.rollback import EVERY_STEP, MAX_CAUSE, IncompleteState, identify_call
 from disttrain_runtime.checkpoint.manager import CheckpointManager
 from disttrain_runtime.distributed.group import Group
-from disttrain_runtime.errors import IncompleteStateError, MixedSettingsError, WorkerError
+from disttrain_runtime.errors import IncompleteStateError, WorkerError
 from disttrain_runtime.rank import script_files
 from disttrain_runtime.rank.checks import Check
-from disttrain_runtime.rank.input_files import Inputs, list_changed_files
 from disttrain_runtime.rank.runtime import RankRuntime
 from disttrain_runtime.recovery.data.members import DatasetMembers
-from disttrain_runtime.recovery.lineage import Lineage, digest_user_code
-from disttrain_runtime.run_record import is_update
+from disttrain_runtime.recovery.lineage import Lineage
 from disttrain_runtime.serialization.digests import summarize_names
-
-_IMAGE = "<image>"
-"""The entry of `Lineage.code` for the digest of the image, which is not known in each start."""
 
 
 class CompletenessGuard:
@@ -47,7 +38,7 @@ class CompletenessGuard:
     def __init__(self, runtime: RankRuntime, checkpoints: CheckpointManager) -> None:
         self._runtime = runtime
         self._checkpoints = checkpoints
-        self.lineage = _describe_program(runtime)
+        self.lineage = Lineage(world_size=runtime.config.rank_info.world_size)
         self.call = ""
         self.is_active = self._is_first_call = False
         self._restored = Lineage()
@@ -83,40 +74,12 @@ class CompletenessGuard:
         """Follow the datasets and loaders among these objects, which training has not changed yet."""
         self._members = DatasetMembers(objects)
 
-    def record_inputs(self, inputs: Inputs) -> None:
-        """Set `Lineage.input_files`."""
-        self.lineage = replace(self.lineage, input_files=inputs)
+    def record_origin(self, origin: str) -> None:
+        """Set `Lineage.origin`."""
+        self.lineage = replace(self.lineage, origin=origin)
 
-    def record_hyperparameters(self, values: Mapping[str, str]) -> None:
-        """Set `Lineage.hyperparameters`."""
-        self.lineage = replace(self.lineage, hyperparameters=values)
-
-    @property
-    def restored_hyperparameters(self) -> Mapping[str, str]:
-        """The `Lineage.hyperparameters` of the restored state."""
-        return self._restored.hyperparameters
-
-    def postpone_recent_edits(self) -> None:
-        """Keep the restored numbers of the files that have changed while this process began, for the next start."""
-        old, new = self._restored.input_files, self.lineage.input_files
-        self.record_inputs({**new, **{name: old[name] for name in new.keys() & old if new[name].is_recent}})
-
-    def has_edited_settings(self, encoded: str) -> bool:
-        """Return whether edits of files have changed the hyperparameters since the state with this lineage."""
-        return bool(self.lineage.list_edited_files(Lineage.decode(encoded)))
-
-    def _require_complete_edit(self) -> None:
-        """Raise MixedSettingsError if an edit has reached only some ranks, which would train differently."""
-        inputs = self.lineage.input_files
-        changed = list_changed_files(self._restored.input_files, inputs)
-        if names := [PurePath(name).name for name in changed if inputs[name].is_mixed]:
-            raise MixedSettingsError(
-                f"the edit of {summarize_names(names)} has not reached all pods yet, so they have different settings. "
-                "Training continues when all pods read the same contents"
-            )
-
-    def inherit(self, encoded: str) -> bool:
-        """Continue the lineage of the loaded state, and return whether the steps that followed it can be compared."""
+    def inherit(self, encoded: str) -> None:
+        """Continue the lineage of the loaded state."""
         restored = self._restored = Lineage.decode(encoded)
         self._read_restored = None
         self.lineage = replace(
@@ -134,24 +97,11 @@ class CompletenessGuard:
         self._runtime.checks.was_incomplete = bool(restored.incomplete_step)
         if restored.unnamed_loss:
             self._runtime.checks.add_not_restored(restored.unnamed_loss)
-        if edited := self.lineage.list_edited_files(restored):
-            self._require_complete_edit()
-        if is_update(restored.job_uid or self._runtime.config.identity.job_uid, self.lineage.job_uid):
-            self._runtime.checks.add_change("the update of the code")
-            return False
-        if edited:
-            names = summarize_names([PurePath(name).name for name in edited])
-            self._runtime.checks.add_change(f"the edit of {names}")
-            return False
-        chosen_step = self._runtime.config.run.checkpoint.resume_from_step
-        if restored.job_uid != self.lineage.job_uid and self._restored_step == chosen_step:
-            return False  # The user goes back to get other steps, as after repairing the data.
-        if not restored.has_other_program(self.lineage):
-            if restored.world_size == self.lineage.world_size:
-                self._unmatched = self._members.select_different(restored.samples)
-            return True
-        self._runtime.checks.explains_differences = True
-        return restored.job_uid == self.lineage.job_uid
+
+    def compare_samples(self) -> None:
+        """Look for what training had written to the datasets, after `inherit` from a state of the same program."""
+        if self._restored.world_size == self.lineage.world_size:
+            self._unmatched = self._members.select_different(self._restored.samples)
 
     def _yield_to_own_save(self) -> None:
         """Give up all states if the script has loaded a later save, because the input of its steps is gone."""
@@ -288,16 +238,3 @@ class CompletenessGuard:
             seconds=self.lineage.seconds + self._timed_seconds,
             total_steps=self._total_steps or self.lineage.total_steps,
         )
-
-
-def _describe_program(runtime: RankRuntime) -> Lineage:
-    identity = runtime.config.identity
-    code = digest_user_code()
-    lineage = Lineage(job_uid=identity.code_id, world_size=runtime.config.rank_info.world_size, code=code)
-    if identity.record is None:
-        return lineage
-    if identity.record.image_digest:
-        code[_IMAGE] = identity.record.image_digest
-    run = asdict(replace(identity.record, job_uid="", image_digest=""))
-    digest = xxhash.xxh3_64_hexdigest(json.dumps(run, sort_keys=True).encode())
-    return replace(lineage, run=digest)

@@ -144,15 +144,8 @@ class StateFinder:
             return Finished(
                 step=step, path=path, world_size=world_size, digest=found.digest, has_optimizers=has_optimizers
             )
-        if changed := found.changed_settings:
-            self._runtime.checks.add_change(f"settings that have changed ({changed})")
         return FromCheckpoint(
-            step=step,
-            path=path,
-            world_size=world_size,
-            digest=found.digest,
-            has_optimizers=has_optimizers,
-            changed_settings=changed,
+            step=step, path=path, world_size=world_size, digest=found.digest, has_optimizers=has_optimizers
         )
 
     @property

@@ -6,18 +6,22 @@ complete state lies, and whether the user has edited the program since.
 
 from __future__ import annotations
 
+import ast
 import json
 import sys
+import warnings
 from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import asdict, dataclass, field
+from functools import cache
 from pathlib import Path
 
 import xxhash
 
 from disttrain_contract.decode import build, parse_object
-from disttrain_runtime.rank.input_files import Inputs, explain_settings
-from disttrain_runtime.system.user_code import is_user_module
+from disttrain_runtime.checkpoint.continuation import Module, Origin
+from disttrain_runtime.system.hashing import list_hashes, open_hashes, seal_hashes
+from disttrain_runtime.system.user_code import is_runtime_file, is_user_module
 
 _MAX_FILES = 200
 """Keeps the record small if a large library lies beside the script."""
@@ -37,11 +41,7 @@ class Lineage:
         loaded_step: The step of the script's own save that the set-up of the saving process had loaded, or 0.
         samples: The result of `DatasetMembers.digest_changed`.
         world_size: The number of ranks, on which each rank's samples may depend.
-        job_uid: The `JobIdentity.code_id` of the ranks that have saved the state.
-        run: A digest of its command, image and variables.
-        code: The result of `digest_user_code`.
-        input_files: The result of `share_inputs`.
-        hyperparameters: The settings in effect, as `read_hyperparameters` gives them for new optimizers.
+        origin: The result of `encode_origin` for the ranks that have saved the state.
     """
 
     steps: int = 0
@@ -53,11 +53,7 @@ class Lineage:
     loaded_step: int = 0
     samples: Mapping[str, str] = field(default_factory=dict)
     world_size: int = 0
-    job_uid: str = ""
-    run: str = ""
-    code: Mapping[str, str] = field(default_factory=dict)
-    input_files: Inputs = field(default_factory=dict)
-    hyperparameters: Mapping[str, str] = field(default_factory=dict)
+    origin: str = ""
 
     def encode(self) -> str:
         """Return the text for `StateRecord.lineage`."""
@@ -68,23 +64,52 @@ class Lineage:
         """Invert `encode`. A state of 0.6.0 or earlier has an empty text, and nothing is known about it."""
         return build(cls, parse_object(text or "{}"))
 
-    def has_other_program(self, other: Lineage) -> bool:
-        """Return whether the settings or the code may differ, so that the steps of the two cannot be compared."""
-        common = self.code.keys() & other.code.keys()  # A module may be imported later in one of the processes.
-        return self.run != other.run or any(self.code[name] != other.code[name] for name in common)
 
-    def list_edited_files(self, old: Lineage) -> list[str]:
-        """Return the files whose edits explain all hyperparameters that differ from earlier ones, if any do."""
-        return explain_settings(old.hyperparameters, self.hyperparameters, old.input_files, self.input_files)
+def encode_origin(origin: Origin) -> str:
+    """Return the text for `Lineage.origin`, in which the hashes of the script's strings are keyed."""
+    fields = asdict(origin)
+    return json.dumps(fields | seal_hashes({name: fields[name] for name in ("settings", "modules")}, origin.job_uid))
 
 
-def digest_user_code() -> dict[str, str]:
-    """Return a digest of each module of `list_user_modules`, by its name."""
-    digests = {}
+def decode_origin(lineage: str, start: Origin) -> Origin | None:
+    """Return the origin in an encoded lineage for a comparison with `start`. A state of 0.6.0 or earlier has none."""
+    fields = parse_object(lineage or "{}")
+    if fields.get("origin"):
+        return build(Origin, open_hashes(parse_object(fields["origin"]), list_hashes(asdict(start))))
+    if not fields.get("job_uid"):
+        return None
+    code = fields.get("code", {})
+    fields["image"] = code.pop("<image>", "")
+    modules = {name: {"contents": digest} for name, digest in code.items()}
+    return build(Origin, {**fields, "code_id": fields["job_uid"], "modules": modules, "is_legacy": True})
+
+
+def describe_user_code() -> dict[str, Module]:
+    """Describe each module of `list_user_modules`, by its name."""
+    modules = {}
     for name, path in list_user_modules().items():
         with suppress(OSError):
-            digests[name] = xxhash.xxh3_64_hexdigest(Path(path).read_bytes())
-    return digests
+            modules[name] = _describe_module(path)
+    return modules
+
+
+@cache  # The process keeps running the code that it has imported, also if the file is edited.
+def _describe_module(path: str) -> Module:
+    contents = Path(path).read_bytes()
+    syntax = ""
+    with suppress(SyntaxError, ValueError, RecursionError), warnings.catch_warnings():  # It may be a compiled module.
+        warnings.simplefilter("ignore")
+        tree = ast.parse(contents)
+        _remove_docstrings(tree.body)
+        syntax = xxhash.xxh3_64_hexdigest(ast.dump(tree, annotate_fields=False).encode(errors="replace"))
+    return Module(file=Path(path).name, contents=xxhash.xxh3_64_hexdigest(contents), syntax=syntax)
+
+
+def _remove_docstrings(body: list[ast.stmt]) -> None:
+    body[:] = [node for node in body if not (isinstance(node, ast.Expr) and isinstance(node.value, ast.Constant))]
+    for node in body:
+        if isinstance(node, ast.ClassDef | ast.FunctionDef | ast.AsyncFunctionDef):
+            _remove_docstrings(node.body)
 
 
 def list_user_modules() -> dict[str, str]:
@@ -95,5 +120,6 @@ def list_user_modules() -> dict[str, str]:
         return {}
     files = {name: getattr(module, "__dict__", {}).get("__file__") for name, module in list(sys.modules.items())}
     paths = {name: file for name, file in files.items() if isinstance(file, str) and is_user_module(name, file)}
+    paths = {name: path for name, path in paths.items() if not is_runtime_file(path)}  # It is `__main__` in a task.
     names = sorted(name for name, path in paths.items() if str(Path(path).absolute()).startswith(folders))
     return {name: paths[name] for name in names[:_MAX_FILES]}

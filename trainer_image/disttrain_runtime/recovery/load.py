@@ -11,7 +11,6 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
-from disttrain_contract.env import ResumePolicy
 from disttrain_contract.stall import Phase
 from disttrain_runtime.distributed.group import Group
 from disttrain_runtime.errors import RecoveryError, StateVersionError, is_device_failure, is_peer_failure
@@ -25,7 +24,6 @@ from disttrain_runtime.recovery.client import (
     Start,
     get_checkpoint_path,
     get_saved_world_size,
-    is_from_memory,
 )
 from disttrain_runtime.recovery.snapshots.saved import SavedSnapshot
 from disttrain_runtime.recovery.snapshots.snapshots import Snapshots
@@ -102,25 +100,14 @@ class StateRestorer:
         config = self._runtime.config
         path = get_checkpoint_path(self.start)
         is_plain = isinstance(self.start, FromScript) and self.start.is_plain
-        allows_changes = not is_from_memory(self.start) and config.run.checkpoint.resume == ResumePolicy.ALWAYS
         self._load_client()
         self._state.is_restored = True
         if self._saved is not None:
             with convert_to_recovery_error("the state in memory cannot be loaded"):
                 can_refuse = config.job_dir is not None
-                self._state.load(
-                    self._saved.read_checked(),
-                    is_resized=self._is_resized,
-                    can_refuse=can_refuse,
-                    allows_changes=allows_changes,
-                )
+                self._state.load(self._saved.read_checked(), is_resized=self._is_resized, can_refuse=can_refuse)
         elif path is not None and not is_plain:
-            self._state.confirm_checkpoint(
-                path,
-                self._group.rank,
-                is_resized=self._is_resized,
-                allows_changes=allows_changes,
-            )
+            self._state.confirm_checkpoint(path, self._group.rank, is_resized=self._is_resized)
 
 
 @contextmanager

@@ -22,7 +22,7 @@ from torch.optim.lr_scheduler import LambdaLR
 
 from disttrain_contract.env import ResumePolicy
 from disttrain_contract.messages import RESIZED
-from disttrain_runtime.checkpoint.framework.calls import follows_size
+from disttrain_runtime.checkpoint.continuation import follows_size
 from disttrain_runtime.distributed.group import Group
 from disttrain_runtime.rank import privacy
 from disttrain_runtime.recovery.client import WeightReview

@@ -67,10 +67,11 @@ from disttrain_runtime.recovery.client import (
 )
 from disttrain_runtime.recovery.completeness import CompletenessGuard
 from disttrain_runtime.recovery.damage.handler import FindingHandler
-from disttrain_runtime.recovery.edits import share_inputs
+from disttrain_runtime.recovery.edits import OriginCheck
 from disttrain_runtime.recovery.find import StateFinder
 from disttrain_runtime.recovery.global_batch import GroupSizes
 from disttrain_runtime.recovery.job_directory import open_job_directory
+from disttrain_runtime.recovery.lineage import describe_user_code, encode_origin
 from disttrain_runtime.recovery.load import StateRestorer
 from disttrain_runtime.recovery.lockstep import Lockstep, RanksSeparatedError
 from disttrain_runtime.recovery.repeats.check import MEMORY_ROWS, VOLUME_ROWS, RepeatCheck
@@ -84,7 +85,7 @@ from disttrain_runtime.recovery.snapshots.pod import get_pod_memory
 from disttrain_runtime.recovery.snapshots.snapshots import Snapshots
 from disttrain_runtime.recovery.status import CallStatus
 from disttrain_runtime.recovery.sync import SyncPoints
-from disttrain_runtime.recovery.tracking.records import CheckedState
+from disttrain_runtime.recovery.tracking.records import CheckedState, StateRecord
 from disttrain_runtime.recovery.tracking.tracker import StateRoots
 from disttrain_runtime.serialization.digests import compute_joint_checksum
 from disttrain_runtime.system.patching import Feature, override_value
@@ -134,7 +135,7 @@ def _begin_call(connection: Connection, call: TrainingCall, group: Group) -> Fra
     """Return the checkpoints of a script's next call. Collective."""
     checkpoints = _get_checkpoints(connection)
     # All ranks must choose the same directory.
-    identity = group.broadcast(normalize_identity(call.identity))
+    identity = group.broadcast(normalize_identity(replace(call.identity, modules=describe_user_code())))
     checkpoints.begin_call(identity, call.kept_checkpoints)
     checkpoints.join(connection.runtime.config)
     return checkpoints
@@ -165,6 +166,7 @@ class TrainingSession:
 
     Attributes:
         group: The process group.
+        origins: Takes the settings of new optimizers before `restore`, and tells after it whether they take effect.
         checks: Where the client records the state that it could not restore.
         status: Takes phases, notes, metrics, and the state that a recovery would lose.
         sizes: Where a script's client reports the numbers of ranks that keep its global batch.
@@ -201,7 +203,7 @@ class TrainingSession:
             adds_optimizers=not call.saves_optimizers,
             num_shards=call.num_shards or 1,
             # A snapshot may have been given up because the set-up has built other frozen weights.
-            omits_frozen=not runtime.config.identity.rejects_snapshot,
+            omits_frozen=not runtime.config.identity.source.drops_snapshot,
         )
         memory = self._memory = get_pod_memory(runtime)
         snapshots = self._snapshots = Snapshots(runtime, group, call, checkpoints, state, memory)
@@ -214,12 +216,8 @@ class TrainingSession:
         handler = FindingHandler(runtime, group, call, snapshots, checkpoints, self._saver)
         guard = self._guard = CompletenessGuard(runtime, checkpoints)
         state.encode_lineage = guard.encode_lineage
-        state.has_edited_settings = guard.has_edited_settings
-        if (entry := call.identity.entry) is not None:
-            guard.record_inputs(entry.input_files)
-            guard.record_hyperparameters(entry.hyperparameters)
-        elif not call.is_task:
-            guard.record_inputs(share_inputs(group, call.identity.input_files))
+        self.origins = OriginCheck(runtime, group, call)
+        guard.record_origin(encode_origin(self.origins.origin))
         self._reviewer = Reviewer(runtime, group, call, state, self._repeats, self.status, handler, guard)
         test = self._test = DifferenceTest(runtime, group, self._repeats, guard)
         self._lockstep = Lockstep(group, is_needed=isinstance(group, LinkedGroup) and not call.is_task)
@@ -393,14 +391,6 @@ class TrainingSession:
                 "one. Keep its settings and the variables of the loops around it the same in each start"
             )
 
-    @property
-    def changed_settings(self) -> str:
-        """The settings that differ from those of a state from the volume, for a message."""
-        start = self._restorer.start
-        if isinstance(start, FromCheckpoint):
-            return start.changed_settings
-        return self._snapshots.changed_settings
-
     def _handle_failure(self, error: BaseException) -> None:
         """Report an error that ends the rank. Return if the script should see it."""
         runtime = self._runtime
@@ -501,7 +491,9 @@ class TrainingSession:
         Raises:
             StateMismatchError: The load has not reached the live objects.
         """
-        self._restorer.restore()
+        self._load_state()
+        self._check_origin(None)  # A state without a record has not been checked yet.
+        self._guard.record_origin(encode_origin(self.origins.origin))
         if self._strategy.has_other_replicas:
             lost = "the replicas of the local steps (a worker had another number of ranks)"
             self.checks.add_not_restored(lost, kind=Deviation.CHOSEN)
@@ -513,12 +505,29 @@ class TrainingSession:
                 self.checks.add_not_restored(description)
             for description in losses.possible:
                 self.checks.add_unchecked(description)
-        is_plain = self._runtime.config.identity.uses_plain_resume  # The next steps then have other batches.
-        can_compare = self._guard.inherit(self._state.restored_lineage)
+        is_plain = self._runtime.config.identity.source.is_incomplete  # The next steps then have other batches.
+        self._guard.inherit(self._state.restored_lineage)
+        if can_compare := self.origins.report(self.step):
+            self._guard.compare_samples()
         attempt = self._state.restored_attempt if can_compare and not (is_plain or self._is_edited) else ""
         was_damaged = self.step < self._runtime.config.identity.damaged_step
         self._repeats.start_comparison(attempt, self.step, self._points.client.list_weights, was_damaged=was_damaged)
         self._reviewer.record_start(self._points.client, self.step)
+
+    def _load_state(self) -> None:
+        with override_value(self._state, "check_origin", self._check_origin):
+            self._restorer.restore()
+
+    def _check_origin(self, record: StateRecord | None) -> bool:
+        return self.origins.decide(record, self._restorer.start, self._abandon_state)
+
+    def _abandon_state(self) -> None:
+        """Keep the next processes from loading the state of this call, or that of a later one. Collective."""
+        self._snapshots.prepare_drop()
+        self._memory.erase_labels(lambda _: True)
+        if self.group.is_rank_zero and isinstance(self._checkpoints, FrameworkCheckpoints):
+            self._checkpoints.abandon_calls()
+        self.group.barrier()
 
     def report_edit(self, description: str) -> None:
         """Report an edit, as a noun phrase, with which the repeated steps must differ. They are then not compared."""
@@ -526,25 +535,9 @@ class TrainingSession:
         self._is_edited = True
         self._repeats.cancel_comparison()
 
-    @property
-    def has_edited_settings(self) -> bool:
-        """Whether edits of files explain all hyperparameters that differ from those of the restored state."""
-        return self._guard.has_edited_settings(self._state.restored_lineage)
-
-    @property
-    def restored_hyperparameters(self) -> Mapping[str, str]:
-        """The settings that the process which has saved the restored state has passed to `record_hyperparameters`."""
-        return self._guard.restored_hyperparameters
-
-    def record_hyperparameters(self, values: Mapping[str, str]) -> None:
-        """Record the settings of a framework's new optimizers before `restore`, and those in effect after it."""
-        if not self.has_edited_settings:
-            self._guard.postpone_recent_edits()
-        self._guard.record_hyperparameters(values)
-
     def restore_again(self) -> None:
         """Undo what has changed since `restore`, before the first step. The session does not communicate for this."""
-        self._restorer.restore()
+        self._load_state()
 
     def pack_counters(self) -> bytes:
         """Return the smallest of the tracked values as they are now, for `preview`. This may wait for the device."""

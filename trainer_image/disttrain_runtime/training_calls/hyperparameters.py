@@ -7,21 +7,38 @@ the values with which the two runs have created their optimizers, and a rate is 
 from __future__ import annotations
 
 import json
-import os
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
-from torch import Tensor
+from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from disttrain_contract import env
-from disttrain_runtime.checkpoint.framework.calls import follows_size, hash_description
+from disttrain_runtime.checkpoint.continuation import Decision, follows_size
 from disttrain_runtime.serialization.digests import summarize_names
+from disttrain_runtime.system.hashing import hash_description
 from disttrain_runtime.torch_compat.optimizers import scale_scheduled_rates
 
 if TYPE_CHECKING:
     from disttrain_runtime.recovery.session import TrainingSession
+
+
+def describe_layers(models: Iterable[nn.Module]) -> dict[str, str]:
+    """Return the settings that a search may choose without changing any shape: activations, dropout and the like."""
+    kinds: list[object] = []
+    values: dict[str, list[float]] = {}
+    for layer in (layer for model in models for layer in model.modules()):
+        kind = type(layer)
+        if next(layer.children(), None) is None and next(layer.parameters(), None) is None:
+            kinds.append(kind.__name__)
+        for name, value in vars(layer).items():
+            # Another layer's attribute may be anything, such as the time at which it was built.
+            if type(value) is float and ("dropout" in name or kind.__module__.startswith("torch.nn.")):
+                known = values.setdefault(f"{kind.__name__}.{name}", [])
+                known += [] if value in known else [value]
+                kinds.append(known.index(value))
+    numbers = {f"{name}[{index}]": str(value) for name, known in values.items() for index, value in enumerate(known)}
+    return {"the layers": hash_description(kinds), **numbers}
 
 
 def read_hyperparameters(optimizers: Sequence[Optimizer]) -> dict[str, str]:
@@ -79,19 +96,12 @@ def _assign(group: dict[str, Any], key: str, value: Any) -> None:
 class InitialHyperparameters:
     """The settings with which Trainer or Lightning has created its optimizers, before it loads any state into them.
 
-    Within one run, the saved settings stay unless edits of files explain the new ones, as they would without the
-    restart: the script may have drawn or measured its rate. So do settings that follow from the number of ranks,
+    They replace the saved ones if `decide_start` says so, except for those that follow from the number of ranks,
     because a resize keeps the global batch.
     """
 
     def __init__(self, session: TrainingSession) -> None:
         self._session = session
-        config = session.sizes.runtime.config
-        self._may_be_edited = config.run.checkpoint.resume == env.ResumePolicy.ALWAYS or config.identity.revision > 0
-        names = (env.IMAGE, env.ENV_HASHES, env.SOURCE_DIGEST)
-        self._run = hash_description(
-            [config.identity.code_id, config.run.command, config.run.args, *map(os.getenv, names)]
-        )
         self._world_size = session.group.world_size
         self._values: dict[str, str] | None = None
         self._kept: dict[str, str] = {}
@@ -101,13 +111,11 @@ class InitialHyperparameters:
         """Record the settings of new optimizers. Only the first call counts."""
         if self._values is None:
             self._values = read_hyperparameters(optimizers)
-            self._session.record_hyperparameters(self._values)
+            self._session.origins.record_hyperparameters(self._values)
 
     def save(self) -> str:
         """Return the record for a snapshot or a checkpoint."""
-        return json.dumps(
-            {"run": self._run, "world_size": self._world_size, "values": self._values, "kept": self._kept}
-        )
+        return json.dumps({"world_size": self._world_size, "values": self._values, "kept": self._kept})
 
     def apply(self, record: str, optimizers: Sequence[Optimizer], schedulers: Iterable[Any]) -> bool:
         """Apply this run's edits to restored optimizers and schedulers, and return whether there are any.
@@ -117,32 +125,30 @@ class InitialHyperparameters:
             optimizers: The optimizers, after all loads and checks.
             schedulers: Their schedulers.
         """
-        session = self._session
+        session, verdict = self._session, self._session.origins.verdict
         saved = json.loads(record or "{}")
         old, new = saved.get("values"), self._values
         if not old or not new:
             if new:
                 self._kept = {k: v for k, v in read_hyperparameters(optimizers).items() if new.get(k) != v}
-            if session.changed_settings:
+            if verdict.change:
                 session.status.add_note(
-                    f"settings have changed ({session.changed_settings}), but the framework takes those of the "
-                    "optimizer, such as the learning rate, from the checkpoint"
+                    f"the framework takes the optimizer's settings, such as the learning rate, from the checkpoint, "
+                    f"in spite of {verdict.change}"
                 )
             return False
         ratio = saved["world_size"] / self._world_size
-        edits = {name: new[name] for name in new if name in old and self._is_edit(old[name], new[name], ratio)}
-        if session.has_edited_settings:
-            edits = {name: new[name] for name in new if old.get(name, new[name]) != new[name]}
-        elif edits and saved["run"] == self._run:
+        edits = {name: new[name] for name in new if old.get(name, new[name]) != new[name]}
+        if not verdict.has_edited_settings:
+            edits = {name: value for name, value in edits.items() if not _is_derived(old[name], value, ratio)}
+        if edits and verdict.decision is not Decision.TAKE_SETTINGS:
             session.status.add_note(
                 f"the optimizer keeps its saved settings ({_describe_edits(old, edits)} is not applied), because no "
-                "edit of a file before this start explains all of the new ones, so the job may have drawn or measured "
-                "them. To apply them, change spec.revision"
+                "edit of a file before this start explains all of the new ones. To apply them, change spec.revision"
             )
             edits = {}
         # A later edit is compared with the values that are in effect, and with the size for which they were chosen.
         self._values = {name: edits.get(name, old.get(name, value)) for name, value in new.items()}
-        session.record_hyperparameters(self._values)
         if self._values != new:
             self._world_size = saved["world_size"]
         self._kept = {name: value for name, value in saved.get("kept", {}).items() if name not in edits}
@@ -155,13 +161,11 @@ class InitialHyperparameters:
         session.status.log(f"training continues with the optimizer's new settings: {changes}")
         return True
 
-    def _is_edit(self, old: str, new: str, size_ratio: float) -> bool:
-        if old == new or size_ratio == 1:
-            return old != new
-        with suppress(ValueError):  # A pair of numbers or a flag does not follow from the size.
-            if follows_size(float(old), float(new), size_ratio):
-                return False
-        return self._may_be_edited
+
+def _is_derived(old: str, new: str, size_ratio: float) -> bool:
+    with suppress(ValueError):  # A pair of numbers or a flag does not follow from the size.
+        return size_ratio != 1 and follows_size(float(old), float(new), size_ratio)
+    return False
 
 
 def _describe_edits(old: Mapping[str, str], edits: Mapping[str, str]) -> str:

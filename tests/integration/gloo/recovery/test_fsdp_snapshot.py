@@ -120,7 +120,7 @@ def carry(join_group, folder):
     group.barrier()
     from_memory, from_checkpoint, from_other_rank = (old.create_replacement() for _ in range(3))
     from_memory.state.load(clone_state(pack_checked(old.state)[0]), is_resized=False, can_refuse=True)
-    from_checkpoint.state.confirm_checkpoint(folder, group.rank, is_resized=False, allows_changes=False)
+    from_checkpoint.state.confirm_checkpoint(folder, group.rank, is_resized=False)
     expected = old.train(2).read()
     for new in (from_memory, from_checkpoint):
         assert not new.list_problems(), new.report
@@ -128,7 +128,7 @@ def carry(join_group, folder):
 
     from_other_rank.state.track(from_other_rank.roots, 4)
     initial = from_other_rank.averages.in_place[0].to_local().clone()
-    from_other_rank.state.confirm_checkpoint(folder, 1 - group.rank, is_resized=True, allows_changes=False)
+    from_other_rank.state.confirm_checkpoint(folder, 1 - group.rank, is_resized=True)
     assert "averages.in_place[0]" in from_other_rank.list_problems()[0]
     assert from_other_rank.averages.in_place[0].to_local().equal(initial)
     assert from_other_rank.averages.replaced[0].to_local().equal(initial)

@@ -1,4 +1,4 @@
-"""An update gives a task new arguments, which take effect from every source of state."""
+"""A task takes new arguments and edited code from every source of state, unless a new job has not asked for them."""
 
 from __future__ import annotations
 
@@ -11,6 +11,7 @@ import pytest
 
 from disttrain_contract import env
 from disttrain_contract.env import CheckpointConfig, RunConfig
+from disttrain_contract.failures import FailureClass
 from disttrain_contract.messages import RecoveryReport
 from support.cases import more
 from support.harness.gloo_ranks import Ranks
@@ -34,3 +35,21 @@ def test_new_rate_takes_effect(tmp_path: Path, source: str, step: int) -> None:
     rates = re.findall(r"rate=(\S+)", (tmp_path / "rank-0.log").read_text())
     assert rates[step - 8 :] == ["0.5"] * (8 - step)
     assert not report.not_restored and not report.difference
+
+
+@pytest.mark.parametrize(("edit", "is_refused"), [("RATE = 0.5", True), *more(("RATE = 0.01  # A comment.", False))])
+def test_new_job_continues_only_the_same_code(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, edit: str, is_refused: bool
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.syspath_prepend(tmp_path)
+    run = RunConfig(entrypoint="mounted:build", checkpoint=CheckpointConfig(every_steps=3, asynchronous=False))
+    for number, line in enumerate(["RATE = 0.01", edit], 1):
+        Path("mounted.py").write_text(f"from support.tasks import rates\n{line}\ndef build(): return rates.build(RATE)")
+        with Ranks(tmp_path, run, 1, job_dir=tmp_path / "job", uid=f"uid-{number}", incarnation=number) as ranks:
+            codes = ranks.wait_for_exit()
+    if is_refused:
+        failure = ranks.reports.failure(0)
+        assert failure.failure_class is FailureClass.RUN_CHANGED and "the edit of mounted.py" in failure.message
+    else:
+        assert codes == [0] and ranks.reports.restores[-1].step == 3

@@ -93,8 +93,7 @@ def test_journal_of_a_search_is_no_edit(tmp_path):
     write_earlier(tmp_path / "notes.yaml", "unrelated: 0.1")
     job = fail_once(tmp_path, "loop")
     write_earlier(tmp_path / "notes.yaml", "unrelated: 0.3  # A comment.")
-    assert not job.start() and not list_rates(job)
-    assert "no edit of a file explains that" in str(job.reports.of(Failure))
+    assert job.run().restores == [] and list_rates(job) == ["0.005", "0.005"]
 
 
 @pytest.mark.more

@@ -4,7 +4,7 @@ import re
 
 import pytest
 
-from disttrain_contract.messages import Failure, RecoveryReport
+from disttrain_contract.messages import RecoveryReport
 from support.cases import more
 from support.harness.local_run import OUT, SCRIPTS
 from support.harness.script_job import ScriptJob, run_plain, save_every
@@ -103,10 +103,7 @@ def test_new_learning_rate_scales_the_schedule(tmp_path):
 @pytest.mark.more
 def test_other_trial_does_not_get_the_state_in_memory(tmp_path):
     job = submit(tmp_path, "drawn-lr", "1@8", every_steps=4)
-    assert not job.start() and not job.start()
-    assert "other callers or settings" in str(job.reports.of(Failure))
-    job.memory.clear()
-    assert job.start(rejects_snapshot=True)
+    assert job.run(failures=1).restores == []
     assert job.digests == compute_digests(tmp_path, f"plain {LOWER_LR}")
 
 

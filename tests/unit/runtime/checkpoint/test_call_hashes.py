@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import shutil
+from contextlib import nullcontext
 from dataclasses import asdict, replace
 from pathlib import Path
 
@@ -13,6 +14,7 @@ from disttrain_contract.env import RunConfig
 from disttrain_runtime.checkpoint.framework import CallIdentity, FrameworkCheckpoints, flatten_settings
 from disttrain_runtime.checkpoint.framework.calls import decode_call
 from disttrain_runtime.config import JobIdentity, RankInfo, WorkerConfig
+from disttrain_runtime.errors import RunChangedError
 from disttrain_runtime.rank.reporting import Reporter
 from disttrain_runtime.system.hashing import hash_description, list_hashes, open_hashes, seal_hashes
 
@@ -56,16 +58,17 @@ def test_hashes_differ_between_jobs_and_open_only_for_their_values() -> None:
     [
         ({}, 10),
         ({"password": "autumn2026", "store": "postgres://me:spring2027@db/runs"}, 10),
-        ({"activation": "gelu"}, 0),
-        ({"store": "postgres://me:winter2025@db/other"}, 0),
+        ({"activation": "gelu"}, None),
+        ({"store": "postgres://me:winter2025@db/other"}, None),
     ],
 )
-def test_later_job_needs_only_the_folder(tmp_path: Path, changes: dict[str, str], step: int) -> None:
+def test_later_job_needs_only_the_folder(tmp_path: Path, changes: dict[str, str], step: int | None) -> None:
     train(tmp_path / "first", "a", flatten_settings(SETTINGS))
     records = list(tmp_path.rglob("call.json"))
     assert len(records) == 2 and not any(list_hashes(json.loads(path.read_text())) for path in records)
     shutil.copytree(tmp_path / "first", tmp_path / "copy")
-    assert begin(tmp_path / "copy", "b", flatten_settings(SETTINGS | changes)).restore().step == step
+    with pytest.raises(RunChangedError) if step is None else nullcontext():
+        assert begin(tmp_path / "copy", "b", flatten_settings(SETTINGS | changes)).restore().step == step
 
 
 def test_earlier_records_are_recognized_and_migrated(tmp_path: Path) -> None:
@@ -81,7 +84,7 @@ def test_earlier_records_are_recognized_and_migrated(tmp_path: Path) -> None:
 
     found = begin(tmp_path, "b", flatten_settings(SETTINGS)).restore()
 
-    assert (found.step, found.changed_settings) == (10, "")
+    assert found.step == 10
     guesses = frozenset(map(hash_description, ["summer2024", SETTINGS["store"], "hunter22"]))
     for path in (own, later):
         stored = json.loads(path.read_text())

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import errno
 import hashlib
+import itertools
 import shutil
 import time
 from dataclasses import replace
@@ -14,6 +15,7 @@ import pytest
 from disttrain_contract.env import CheckpointConfig, RunConfig
 from disttrain_contract.messages import Checkpoint, CheckpointProblem, LossSpike, RemoteCopy, Restore
 from disttrain_runtime.checkpoint import chosen_step, space
+from disttrain_runtime.checkpoint.continuation import Module
 from disttrain_runtime.checkpoint.drafts import CheckpointOverwrittenError, ScriptCheckpoint, seal_draft
 from disttrain_runtime.checkpoint.framework import CallIdentity, FrameworkCheckpoints
 from disttrain_runtime.checkpoint.framework.calls import CallRecord, choose_directories, hash_without_times
@@ -221,8 +223,9 @@ def record(position, *, is_finished=False, job_uid="a", **changes):
         pytest.param([record(1, is_finished=True), record(2, data=2)], record(1, data=2), 2, id="skip to known data"),
         pytest.param([record(1, is_finished=True), record(2, data=2)], record(1, data=3), 3, id="other position"),
         pytest.param([record(1)], record(1, data=2), 1, id="data that changes in each run"),
-        pytest.param([record(1)], record(1, settings={}), 1, id="generated setting"),
-        pytest.param([record(1)], record(1, settings={}, job_uid="b"), 2, id="other settings in another job"),
+        pytest.param([record(1, settings={"name": "a"})], record(1, settings={"name": "b"}), 1, id="generated name"),
+        pytest.param([record(1)], record(1, settings={"epochs": "5"}), 2, id="drawn setting"),
+        pytest.param([record(1, is_finished=True, output_dir="12:00")], record(1, output_dir="12:05"), 1, id="result"),
         pytest.param([record(1, is_finished=True)], record(1, settings={}), 2, id="skip to other settings"),
         pytest.param([record(1, iteration="1")], record(1, iteration="2"), 2, id="other iteration"),
         pytest.param([record(1)], record(1, model="other"), 2, id="other model"),
@@ -416,10 +419,29 @@ def test_manifest_cannot_leave_its_directory(tmp_path, name):
         decode(encode(replace(manifest, files=(replace(manifest.files[0], name=name),)))[0])
 
 
-def test_restart_names_changed_settings(tmp_path):
-    start(tmp_path).save(10)
-    found = Rank(tmp_path, incarnation=2, call=replace(CALL, settings={**CALL.settings, "name": "x"})).restore()
-    assert (found.step, found.changed_settings) == (10, "name")
+def test_edited_module_of_an_earlier_result_is_refused(tmp_path):
+    old, new = (replace(CALL, modules={"losses": Module(file="losses.py", contents=text)}) for text in "ab")
+    start(tmp_path, call=old).save(10, is_finished=True)
+    with pytest.raises(RunChangedError, match=r"the edit of losses\.py"):
+        start(tmp_path, uid="b", call=new)
+    assert Rank(tmp_path, uid="c", call=old).restore().is_finished
+
+
+def test_abandoned_call_takes_the_later_ones_with_it(tmp_path):
+    def run_calls(incarnation):
+        rank = Rank(tmp_path, incarnation=incarnation)
+        for _ in range(3):
+            yield rank
+            rank.begin_call(CALL)
+
+    for rank in run_calls(1):
+        rank.restore()
+        rank.save(10, is_finished=True)
+    for rank in itertools.islice(run_calls(2), 2):
+        rank.restore()
+    rank.call_name = rank.find_call_name()
+    rank.abandon_calls()
+    assert [rank.restore().step for rank in run_calls(3)] == [10, 0, 0]
 
 
 def test_next_program_with_other_settings_does_not_continue_a_failed_one(tmp_path):

@@ -123,7 +123,7 @@ def test_checkpoint_of_differing_replicas_loads(change, tmp_path):
     for name, file in first.state.prepare_save(group)().items():
         (tmp_path / name).write_bytes(b"".join(map(bytes, file.read())))
     second.load(first.export())
-    second.state.confirm_checkpoint(tmp_path, 0, is_resized=False, allows_changes=False)
+    second.state.confirm_checkpoint(tmp_path, 0, is_resized=False)
     torch.testing.assert_close(second.layer.state_dict(), first.layer.state_dict())
 
 

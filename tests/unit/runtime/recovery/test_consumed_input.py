@@ -7,7 +7,6 @@ import pytest
 
 from disttrain_runtime.rank import script_files
 from disttrain_runtime.recovery import completeness
-from disttrain_runtime.recovery.lineage import Lineage
 from disttrain_runtime.training_calls.loop_common.outside_input import OutsideInput
 
 pytestmark = pytest.mark.torch
@@ -33,8 +32,7 @@ def test_command_in_each_step_is_input_unless_it_shows_a_status(command, is_cons
     [("", 1, 0, True), ("", 1, 16, True), ("", 1, 1000, False), ("", 2, 0, False), ("stages/tune-1", 1, 0, False)],
 )
 def test_only_a_new_save_of_the_same_call_precedes_a_snapshot(monkeypatch, stage, call, loaded_before, is_given_up):
-    monkeypatch.setattr(completeness, "_describe_program", lambda _: Lineage())
-    runtime = Mock()
+    runtime = Mock(**{"config.rank_info.world_size": 1})
     runtime.config.run = Mock(stage=stage, require_exact=False)
     runtime.config.identity = Mock(job_uid="", rules=Mock(allows_incomplete=False))
 

@@ -298,7 +298,7 @@ def test_recovery_is_exact(kind, method, tmp_path):
             else:
                 write_directly(tmp_path, old.state.prepare_save(ALONE)())
                 new.load_weights(old)
-                new.state.confirm_checkpoint(tmp_path, 0, is_resized=False, allows_changes=False)
+                new.state.confirm_checkpoint(tmp_path, 0, is_resized=False)
         assert [(rank.publish().not_restored, rank.report.unchecked) for rank in ranks] == [((), ())] * 2
         results += train(ranks, 3)
     assert results == expected
@@ -312,7 +312,7 @@ def restart(create, advance, directory, damage=lambda rank: None):
     new = Rank(create, advance)
     new.load_weights(old)
     damage(new)
-    new.state.confirm_checkpoint(directory, 0, is_resized=False, allows_changes=False)
+    new.state.confirm_checkpoint(directory, 0, is_resized=False)
     return new
 
 

@@ -5,15 +5,16 @@ from unittest.mock import Mock
 import pytest
 import torch
 
-from disttrain_runtime.training_calls.hyperparameters import InitialHyperparameters
+from disttrain_runtime.checkpoint.continuation import Decision, Verdict
+from disttrain_runtime.training_calls.hyperparameters import InitialHyperparameters, describe_layers
 
 pytestmark = pytest.mark.torch
 
 
 def start(state, rate, *, revision, ranks):
     """Create an optimizer and restore it. The state is the rate in effect and the record."""
-    config = Mock(identity=Mock(code_id=f"uid#{revision}", revision=revision), run=Mock(command=(), args=()))
-    session = Mock(has_edited_settings=False, **{"sizes.runtime.config": config, "group.world_size": ranks})
+    verdict = Verdict(decision=Decision.TAKE_SETTINGS if revision else Decision.CONTINUE)
+    session = Mock(**{"origins.verdict": verdict, "group.world_size": ranks})
     settings = InitialHyperparameters(session)
     optimizer = torch.optim.SGD([torch.nn.Parameter(torch.zeros(1))], rate)
     settings.read([optimizer])
@@ -45,3 +46,12 @@ def test_edit_follows_one_that_a_state_without_a_record_has_ignored():
     state = start(state, 0.2, revision=3, ranks=2)
     assert state[0] == pytest.approx(0.2)
     assert start(state, 0.1, revision=4, ranks=2)[0] == pytest.approx(0.1)
+
+
+def test_layers_tell_the_trials_of_a_search_apart():
+    def describe(first=0.1, second=0.1, activation=torch.nn.ReLU):
+        model = torch.nn.Sequential(torch.nn.Dropout(first), activation(), torch.nn.Dropout(second))
+        return str(describe_layers([model]))
+
+    assert describe() == describe()
+    assert len({describe(), describe(0.2, 0.2), describe(second=0.2), describe(activation=torch.nn.Tanh)}) == 4

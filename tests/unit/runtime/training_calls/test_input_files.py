@@ -2,7 +2,6 @@
 
 import json
 import os
-from dataclasses import replace
 from unittest.mock import Mock
 
 import pytest
@@ -10,11 +9,8 @@ import pytest
 from disttrain_contract import env
 from disttrain_operator.manifests.pod import AgentEndpoint, build_pod
 from disttrain_runtime.agent.command.program import _clean_environment
-from disttrain_runtime.errors import MixedSettingsError
 from disttrain_runtime.rank import input_files, script_files
 from disttrain_runtime.rank.input_files import InputFile, explain_settings, list_numbers
-from disttrain_runtime.recovery.completeness import CompletenessGuard
-from disttrain_runtime.recovery.lineage import Lineage
 from support.raw_objects import make_parsed_job
 
 pytestmark = pytest.mark.torch
@@ -106,38 +102,3 @@ def test_pod_names_the_mounts_of_secrets_and_of_init_containers():
     trainer = build_pod(job, 0, 1, AgentEndpoint(url="ws://operator"))["spec"]["containers"][0]
     (value,) = (each["value"] for each in trainer["env"] if each["name"] == env.NO_EDIT_MOUNTS)
     assert [path for path in json.loads(value) if path[1:] in sources] == ["/login", "/both", "/drawn"]
-
-
-def create_guard(rate, /, **files):
-    """Return a guard with this rate and these files, and the lineage of a state with the rate 0.01."""
-    guard = CompletenessGuard.__new__(CompletenessGuard)
-    guard._runtime, guard._members = Mock(), Mock()
-    old = Lineage(
-        job_uid="a", hyperparameters={"lr": "0.01"}, input_files=dict.fromkeys(files, InputFile(numbers="0.01"))
-    )
-    guard.lineage = replace(old, hyperparameters={"lr": rate}, input_files=files)
-    return guard, old.encode()
-
-
-def test_edit_of_another_setting_leaves_all_checks_on():
-    guard, old = create_guard("0.01", config=InputFile(numbers="0.5"))
-    assert not guard.has_edited_settings(old) and guard.inherit(old)
-
-
-def test_accepted_edit_waits_for_every_changed_file():
-    guard, old = create_guard("0.5", rate=InputFile(numbers="0.5"), dropout=InputFile(numbers="0.3", is_mixed=True))
-    with pytest.raises(MixedSettingsError, match="dropout"):
-        guard.inherit(old)
-
-
-def test_edit_during_the_start_is_found_by_the_next_one():
-    guard, old = create_guard("0.5", rate=InputFile(numbers="0.5", is_own=True, is_recent=True))
-    assert guard.inherit(old)
-    guard.postpone_recent_edits()
-    guard.record_hyperparameters({"lr": "0.01"})
-    assert create_guard("0.5", rate=InputFile(numbers="0.5"))[0].has_edited_settings(guard.lineage.encode())
-
-
-def test_record_without_numbers_opens_and_explains_nothing():
-    guard, _ = create_guard("0.5", rate=InputFile(numbers="0.5"))
-    assert not guard.has_edited_settings('{"inputs": {"rate": "ab12"}, "settings": "cd34"}')

@@ -3,14 +3,14 @@
 The position of a call in the script does not identify it, because a restarted script may skip the folds that it has
 finished. Its output directory does not either, because calls may share one, and its name may contain the time. So a
 call is recognized by its model and settings and by the iteration of the loops around it. Identical calls are told apart
-by their order. A call that is in doubt gets a new directory, so it starts as it would under torchrun.
+by their order. A call that is in doubt gets a new directory, so it starts as it would under torchrun. So does one that
+`decide_start` begins again.
 """
 
 from __future__ import annotations
 
 import itertools
 import json
-import math
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import asdict, dataclass, field, replace
 
@@ -18,9 +18,18 @@ from disttrain_contract.credentials import REDACTED, redact_text
 from disttrain_contract.decode import build
 from disttrain_contract.formats import LaterFormatError, encode_versioned, parse_versioned
 from disttrain_contract.paths import CALL_PREFIX
+from disttrain_runtime.checkpoint.continuation import (
+    Decision,
+    Module,
+    Origin,
+    Verdict,
+    decide_start,
+    list_changed_settings,
+)
 from disttrain_runtime.errors import ForeignCheckpointError
-from disttrain_runtime.rank.identity import join_stable_arguments
+from disttrain_runtime.rank.identity import join_stable_arguments, remove_times
 from disttrain_runtime.rank.input_files import Inputs, explain_settings, list_changed_files
+from disttrain_runtime.run_record import REVISION_SEPARATOR
 from disttrain_runtime.serialization.digests import summarize_names
 from disttrain_runtime.system.hashing import TextHasher, list_hashes, open_hashes, seal_hashes
 from disttrain_runtime.system.hashing import hash_description as hash_description
@@ -63,6 +72,7 @@ class LoopEntry:
         is_later_call: Whether the process has entered a training loop before.
         revision: The number of the job's updates.
         input_files: The script's modules and configuration files.
+        layers: The result of `describe_layers`.
     """
 
     run: str
@@ -92,6 +102,7 @@ class LoopEntry:
     samples: str = field(default="", compare=False)
     revision: int = field(default=0, compare=False)
     input_files: Inputs = field(default_factory=dict, compare=False)
+    layers: Mapping[str, str] = field(default_factory=dict, compare=False)
 
     def has_same_weights(self, old: LoopEntry) -> bool:
         """Return whether an earlier start has begun with the same weights."""
@@ -143,7 +154,7 @@ class LoopEntry:
             return True
         if (self.source, self.world_size) != (old.source, old.world_size):  # Any setting may follow from these.
             return self.callers == old.callers or self.source != old.source
-        if self.callers != old.callers or (self.run == old.run and self.hyperparameters != old.hyperparameters):
+        if self.callers != old.callers:
             return False
         has_same_numbers = all(old.numbers.get(name, value) == value for name, value in self.numbers.items())
         return not (self.is_repeated or old.is_repeated) or (has_same_numbers and self.arguments == old.arguments)
@@ -175,6 +186,24 @@ class CallIdentity:
     entry: LoopEntry | None = None
     input_files: Inputs = field(default_factory=dict, compare=False, repr=False)
     """The script's modules and configuration files. A loop has them in `entry`."""
+    layers: Mapping[str, str] = field(default_factory=dict, compare=False, repr=False)
+    """The result of `describe_layers`. A loop has it in `entry`."""
+    modules: Mapping[str, Module] = field(default_factory=dict, compare=False, repr=False)
+    """The result of `describe_user_code`, which the session adds."""
+
+    def build_origin(self, code_id: str, run: str, world_size: int) -> Origin:
+        """Return the origin of the states of this call in a job. See `Origin` for the arguments."""
+        entry = self.entry
+        return Origin(
+            code_id=code_id,
+            run=run,
+            world_size=world_size,
+            modules=self.modules,
+            settings={**self.settings, **(entry or self).layers},
+            hyperparameters=entry.hyperparameters if entry else {},
+            input_files=(entry or self).input_files,
+            trained_weights=entry.weights if entry and entry.has_optimizer_state else 0,
+        )
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -202,6 +231,18 @@ class CallRecord:
     """The number of the job's updates."""
     command: str = ""
     """A hash of `spec.command` and `spec.args`, which explains other arguments after an update."""
+    run: str = ""
+    """The result of `digest_run`. It is empty in a record of 0.7.0 or earlier."""
+    is_abandoned: bool = False
+    """Whether loading a state of this call, or of an earlier one, has shown that the script draws other settings."""
+
+    @property
+    def origin(self) -> Origin:
+        """The origin of the call, which lacks the settings of a framework's optimizer."""
+        code_id = f"{self.job_uid}{REVISION_SEPARATOR}{self.revision}" if self.revision else self.job_uid
+        if (entry := self.identity.entry) is not None:  # Earlier releases have recorded these only for a loop.
+            return self.identity.build_origin(code_id, entry.run, entry.world_size)
+        return self.identity.build_origin(code_id, self.run, self.world_size)
 
     def is_from_earlier_revision(self, call: CallRecord) -> bool:
         """Return whether the job has been updated between this record and a call."""
@@ -222,40 +263,15 @@ def flatten_settings(settings: Mapping[str, object], prefix: str = "") -> dict[s
     return flat
 
 
-def list_changed_settings(old: CallIdentity, new: CallIdentity) -> list[str]:
-    """Return the names of the settings that differ."""
-    return _list_differences(old.settings, new.settings)
-
-
-def follows_size(old: float, new: float, ratio: float) -> bool:
-    """Return whether a setting has changed with the ratio of two sizes, with its root or with their inverses."""
-    is_count = float(old).is_integer() and float(new).is_integer()
-    for factor in (ratio, 1 / ratio):
-        if is_count and abs(old * factor - new) < max(factor, 1):  # The script has rounded one of them.
-            return True
-        if math.isclose(old * factor, new) or math.isclose(old * math.sqrt(factor), new):
-            return True
-    return False
+def judge_record(record: CallRecord, call: CallRecord, *, allow_changes: bool) -> Verdict:
+    """Return what a call would do with the state of a record, as far as the records can tell."""
+    return decide_start(record.origin, call.origin, allows_changes=allow_changes, is_finished=record.is_finished)
 
 
 def list_edited_settings(record: CallRecord, call: CallRecord) -> list[str]:
-    """Return the settings that differ, other than the ones that follow from another number of ranks."""
-    names = list_changed_settings(record.identity, call.identity)
-    if not _is_resized(record, call):
-        return names
-
-    def is_derived(name: str) -> bool:
-        try:
-            old, new = (float(each.identity.settings[name]) for each in (record, call))
-        except (KeyError, ValueError):
-            return False
-        return follows_size(old, new, record.world_size / call.world_size)
-
-    return [name for name in names if not is_derived(name)]
-
-
-def _is_resized(record: CallRecord, call: CallRecord) -> bool:
-    return bool(record.world_size and call.world_size) and record.world_size != call.world_size
+    """Return the declared settings that differ and can reach the result, such as the number of epochs."""
+    old, new = (Origin(settings=each.identity.settings, world_size=each.world_size) for each in (record, call))
+    return list_changed_settings(old, new)
 
 
 def _list_differences(old: Mapping[str, str], new: Mapping[str, str]) -> list[str]:
@@ -264,6 +280,8 @@ def _list_differences(old: Mapping[str, str], new: Mapping[str, str]) -> list[st
 
 def describe_other_call(record: CallRecord, call: CallRecord) -> str:
     """Return why `call` does not continue the call of `record`."""
+    if record.is_abandoned:
+        return "the script has drawn other settings for this training call or for an earlier one"
     old = record.identity
     new = call.identity
     is_changed = {
@@ -281,7 +299,11 @@ def describe_other_call(record: CallRecord, call: CallRecord) -> str:
         is_changed["the schedule"] = old.entry.schedule != new.entry.schedule
         is_changed["its callers"] = old.entry.callers != new.entry.callers
         is_changed = {"the source": old.entry.source != new.entry.source} | is_changed
-    changed = [*list_changed_settings(old, new), *(name for name in is_changed if is_changed[name])]
+    settings = ({**each.settings, **(each.entry or each).layers} for each in (old, new))
+    changed = [
+        *list_changed_settings(*(Origin(settings=each) for each in settings)),
+        *(name for name in is_changed if is_changed[name]),
+    ]
     names = summarize_names(changed) or "its place in the command"
     if old.entry and new.entry and old.entry.run != new.entry.run and record.is_finished and not record.is_exhausted:
         return "its loop was left early or has ended at a learning rate of 0, so a changed run cannot continue it"
@@ -354,6 +376,14 @@ def rate_match(record: CallRecord, call: CallRecord, *, allow_changes: bool) -> 
     """
     is_updated = record.is_from_earlier_revision(call) and (not record.is_finished or is_same_result(record, call))
     allow_changes = is_updated or (allow_changes and not record.is_from_earlier_revision(call))
+    rating = 0 if record.is_abandoned else _rate_place(record, call, allow_changes=allow_changes)
+    if rating and judge_record(record, call, allow_changes=allow_changes).decision is Decision.BEGIN_AGAIN:
+        return 0
+    return rating
+
+
+def _rate_place(record: CallRecord, call: CallRecord, *, allow_changes: bool) -> int:
+    """Return how well a record fits a call, whatever the user or the script has changed in an unfinished one."""
     old = record.identity
     new = call.identity
     if old.entry is not None and new.entry is not None and new.entry.has_same_weights(old.entry):
@@ -390,14 +420,10 @@ def _rate_framework_call(record: CallRecord, call: CallRecord, *, allow_changes:
     # With other arguments, it may be an earlier fold of the shell line that has failed.
     is_same_program = record.program_without_times == call.program_without_times
     if is_same_program and not record.is_finished:
-        if old.settings == new.settings:
-            return 3
-        if record.job_uid == call.job_uid:  # The same code has generated another value, such as the name of the run.
-            return 2
-    if is_same_program and _is_resized(record, call):  # Any setting may follow from the number of ranks.
-        is_same_result = record.program == call.program and old.output_dir == new.output_dir
-        if not record.is_finished or (is_same_result and not list_edited_settings(record, call)):
-            return 2
+        return 3 if old.settings == new.settings else 2
+    is_same_output = record.program == call.program and remove_times(old.output_dir) == remove_times(new.output_dir)
+    if is_same_output and old.settings.keys() == new.settings.keys() and not list_edited_settings(record, call):
+        return 2
     return 1 if allow_changes and (record.job_uid, record.revision) != (call.job_uid, call.revision) else 0
 
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import logging
 import os
-import re
 import sys
 import time
 from collections.abc import Callable
@@ -19,6 +18,7 @@ from disttrain_contract import paths
 from disttrain_contract.env import DEFAULT_KEEP, IMAGE, JOB_DIR, ResumePolicy
 from disttrain_contract.messages import Restore
 from disttrain_runtime.checkpoint import space
+from disttrain_runtime.checkpoint.continuation import Decision, digest_run
 from disttrain_runtime.checkpoint.drafts import CALL_RECORD
 from disttrain_runtime.checkpoint.fence import Fence
 from disttrain_runtime.checkpoint.framework.calls import (
@@ -31,8 +31,8 @@ from disttrain_runtime.checkpoint.framework.calls import (
     find_used_directories,
     hash_description,
     hash_without_times,
+    judge_record,
     list_call_hashes,
-    list_changed_settings,
     list_edited_settings,
     rate_match,
 )
@@ -58,17 +58,13 @@ from disttrain_runtime.checkpoint.search import make_foreign_error, truncate_rea
 from disttrain_runtime.checkpoint.stored_snapshots import list_stored
 from disttrain_runtime.checkpoint.volume import WRITING, CheckpointReader, Volume
 from disttrain_runtime.config import WorkerConfig
-from disttrain_runtime.errors import EntrypointError, RunChangedError
+from disttrain_runtime.errors import EntrypointError
 from disttrain_runtime.rank.identity import identify_training
 from disttrain_runtime.rank.reporting import Reporter
-from disttrain_runtime.run_record import describe_ways_forward, restore_job_path
-from disttrain_runtime.serialization.digests import summarize_names
+from disttrain_runtime.run_record import build_change_refusal, restore_job_path
 from disttrain_runtime.system.durable import replace_file, sync_directory, write_file
-from disttrain_runtime.system.hashing import open_hashes, seal_hashes
 
 logger = logging.getLogger(__name__)
-
-_RATE_SETTING = re.compile(r"(^|[._])(lr|learning_rate)$")
 
 
 class FrameworkCheckpoints(CheckpointManager):
@@ -117,6 +113,7 @@ class FrameworkCheckpoints(CheckpointManager):
                 world_size=self._config.rank_info.world_size,
                 revision=self._config.identity.revision,
                 command=hash_description([self._config.run.command, self._config.run.args]),
+                run=digest_run(self._config.identity.record),
             )
         )
         self._hashes |= list_call_hashes(self._calls[-1])
@@ -134,7 +131,8 @@ class FrameworkCheckpoints(CheckpointManager):
         self._check_shards(volume, recorded)
         if recorded is None:
             _check_formats(volume.job_dir)
-            self._refuse_edited_rate(volume.job_dir)
+        else:
+            self._check_record(volume, recorded)
         self._volume = volume
         volume.create()
         sync_directory(root.checkpoints)
@@ -232,6 +230,8 @@ class FrameworkCheckpoints(CheckpointManager):
     def identify_call(self, *, by_position: bool = False) -> str:
         call = self._calls[-1]
         identity = replace(call.identity, output_dir=hash_without_times([call.identity.output_dir]), entry=None)
+        origin = call.origin  # A loop's own resume may have changed its optimizers and layers.
+        identity = replace(identity, settings={} if origin.trained_weights else origin.all_settings)
         if by_position:
             identity = replace(identity, settings={}, output_dir="", data=0)
         loop = call.identity.entry.loop if call.identity.entry is not None else ""
@@ -262,16 +262,18 @@ class FrameworkCheckpoints(CheckpointManager):
                 return paths.parse_call_number(located[0].call)
         return 0
 
-    @property
-    @override
-    def settings(self) -> dict[str, str]:
-        return dict(seal_hashes(self._calls[-1].identity.settings, self._calls[-1].job_uid))
-
-    @override
-    def describe_changed_settings(self, earlier: dict[str, str]) -> str:
-        identity = self._calls[-1].identity
-        earlier = open_hashes(earlier, self._hashes)
-        return summarize_names(list_changed_settings(replace(identity, settings=earlier), identity))
+    def abandon_calls(self) -> None:
+        """Keep later starts from using the state of the current call and of those after it. Rank zero only."""
+        self.wait()
+        call, job_dir, fence = self._calls[-1], self._config.job_dir, self._store.fence
+        if job_dir is None or fence is None:
+            return
+        with fence.locked():
+            for name, record in read_call_records(job_dir, self._hashes).items():
+                is_later = record.position > call.position and record.program == call.program
+                if name == self.call_name or (is_later and name not in (self._used or ())):
+                    path = Volume(job_dir, name).checkpoints / CALL_RECORD
+                    replace_file(path, encode_call(replace(record, is_abandoned=True)))
 
     @override
     def open_call(self) -> Volume:
@@ -303,25 +305,16 @@ class FrameworkCheckpoints(CheckpointManager):
             if conflict and name not in (self._used or ()) and (volume.steps() or list(list_stored(volume))):
                 raise EntrypointError(conflict)
 
-    def _refuse_edited_rate(self, job_dir: Path) -> None:
-        """Refuse to start over beside an earlier job's unfinished call that has had another learning rate.
+    def _check_record(self, volume: Volume, record: CallRecord) -> None:
+        """Refuse the state of an earlier job's other training, where only the record of its call can tell.
 
-        The rate may come from a mounted file, so that the record of the run shows no change.
+        An unfinished call is judged when its state is loaded, because a recovery from memory leaves the record as it
+        is. That does not suffice for a state of 0.7.0 or earlier, which lacks the settings.
         """
-        call = self._calls[-1]
-        if self._config.run.checkpoint.resume in (ResumePolicy.ALWAYS, ResumePolicy.NEVER):
-            return
-        for name, record in read_call_records(job_dir, self._hashes).items():
-            is_same_program = record.program_without_times == call.program_without_times
-            if record.is_finished or record.job_uid == call.job_uid or not is_same_program:
-                continue
-            rates = list(filter(_RATE_SETTING.search, list_edited_settings(record, call)))
-            volume = Volume(job_dir, name)
-            if rates and rate_match(record, call, allow_changes=True) and (volume.steps() or list_stored(volume)):
-                raise RunChangedError(
-                    f"the checkpoints in {volume.checkpoints} are from a different run: {summarize_names(rates)} has "
-                    f"changed. Nothing was trained. {describe_ways_forward(os.environ.get(IMAGE, ''))}"
-                )
+        if record.is_finished or not record.run:
+            verdict = judge_record(record, self._calls[-1], allow_changes=self._allows_changes)
+            if verdict.decision is Decision.REFUSE and _has_state(volume):
+                raise build_change_refusal(verdict.change, os.environ.get(IMAGE, ""))
 
     def _describe_other_calls(self) -> list[str]:
         """Say why the current call does not continue the checkpoints that could be taken for its own."""
@@ -382,7 +375,6 @@ class FrameworkCheckpoints(CheckpointManager):
             # With `resume: Always`, a finished call continues if its settings have changed, as for more epochs.
             is_finished=record.is_finished and not changed and not may_be_longer,
             digest=found.digest,
-            changed_settings=summarize_names(changed),
         )
 
     @property

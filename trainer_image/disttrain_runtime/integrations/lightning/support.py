@@ -16,6 +16,7 @@ from disttrain_runtime.integrations.lightning.private_api import find_missing_na
 from disttrain_runtime.recovery.edits import read_inputs
 from disttrain_runtime.training_calls.data_fingerprint import fingerprint_data, fingerprint_samples
 from disttrain_runtime.training_calls.frames import find_iteration
+from disttrain_runtime.training_calls.hyperparameters import describe_layers
 
 NAME = "Lightning"
 _TRAINER_SETTINGS = (
@@ -85,6 +86,7 @@ def identify_call(trainer: Any, model: Any) -> CallIdentity:
         samples=fingerprint_samples(_find_data(trainer, model)),
         iteration=iteration.key,
         input_files=read_inputs(is_named=iteration.is_named),
+        layers=describe_layers([model]),
     )
 
 

@@ -127,7 +127,7 @@ class Resume:
         elif fallback.is_restructured(self.position, new):
             cause = "the structure of the loops has changed"
             kind = Deviation.CHOSEN
-        elif get_config().identity.uses_plain_resume:  # An earlier attempt has failed to reach the position.
+        elif get_config().identity.source.is_incomplete:  # An earlier attempt has failed to reach the position.
             cause = "the loop cannot return to it"
         else:
             return
@@ -323,11 +323,9 @@ class Resume:
     def _report_edit(self) -> None:
         if self._entry.source == self.position.entry.source:
             return
-        checks = self._session.checks
-        checks.add_change("the edit of the script")
         if not self.is_finished and (names := self._state.variables.list_removed(self._nest.list_frames())):
             lost = f"the variables that the edit has removed ({summarize_names(names)})"
-            checks.add_not_restored(lost, kind=Deviation.CHOSEN)
+            self._session.checks.add_not_restored(lost, kind=Deviation.CHOSEN)
 
     def _write_variables(self) -> None:
         frames, variables = self._nest.list_frames(), self._state.variables

@@ -20,6 +20,7 @@ from disttrain_runtime.recovery.edits import read_inputs
 from disttrain_runtime.system.patching import Feature
 from disttrain_runtime.training_calls.data_fingerprint import fingerprint_data, fingerprint_samples
 from disttrain_runtime.training_calls.frames import find_iteration
+from disttrain_runtime.training_calls.hyperparameters import describe_layers
 
 INTEGRATION = "Trainer"
 _LOOP_METHODS = ("_inner_training_loop", "_init_training_state", "_run_epoch")
@@ -97,4 +98,5 @@ def _describe_call(trainer: Any) -> CallIdentity:
         samples=fingerprint_samples(trainer.train_dataset),
         iteration=iteration.key,
         input_files=read_inputs(is_named=iteration.is_named),
+        layers=describe_layers([trainer.model]),
     )

@@ -143,8 +143,6 @@ class Snapshots:
         owner: The number that marks the snapshots of this call, because a script may train several times.
         obstacle: Why the ranks take no snapshots although the job wants them, or an empty string. It is equal on all.
         shortage: Why each snapshot overwrites the previous one, or an empty string. It is equal on all ranks.
-        changed_settings: The settings that differ from the settings of the stored snapshot that was opened, for a
-            message.
         num_shards: Rank r is a replica of rank r modulo this number.
     """
 
@@ -171,7 +169,7 @@ class Snapshots:
         has_agent = runtime.config.report_fd is not None
         self._is_wanted = runtime.config.run.recovers_from_memory and has_agent
         self.owner = self._identify_owner()
-        self.obstacle = self.shortage = self.changed_settings = ""
+        self.obstacle = self.shortage = ""
         self.num_shards = 1
         self.disable(call.obstacle)
         if not memory.is_available:
@@ -299,13 +297,7 @@ class Snapshots:
             saved = self.open_latest()
         call = json.loads(saved.read(CALL_KEY))
         self._costs.history = SnapshotHistory(**call["history"])
-        if changed := checkpoints.describe_changed_settings(call["settings"]):
-            self._runtime.checks.add_change(f"settings that have changed ({changed})")
-        if stored:
-            self.changed_settings = changed
-        else:
-            # The snapshot says where the checkpoints continue, because the volume has not been asked.
-            self.changed_settings = ""
+        if not stored:  # The snapshot says where the checkpoints continue, because the volume has not been asked.
             checkpoints.call_name = call["name"]
             if group.is_rank_zero:
                 checkpoints.resume(call["step"], call["schedule"])
@@ -801,7 +793,6 @@ class Snapshots:
         call = {
             "step": step,
             "name": checkpoints.call_name,
-            "settings": checkpoints.settings,
             "schedule": checkpoints.export_schedule(),
             "history": asdict(history),
         }

@@ -34,7 +34,6 @@ from disttrain_runtime.recovery.snapshots.state_file import StateFile, build_sta
 from disttrain_runtime.recovery.tracking.carried import CarriedState, Export, checksum_entries, infer_kind
 from disttrain_runtime.recovery.tracking.optimizers import OptimizerState
 from disttrain_runtime.recovery.tracking.tracker import LOST_SET_UP, StateRoots
-from disttrain_runtime.run_record import is_update
 from disttrain_runtime.serialization.digests import (
     DEVICE_DIGEST_VERSION,
     digest_state,
@@ -208,7 +207,9 @@ class CheckedState:
         self.attempt = secrets.token_hex(8)
         self.restored_attempt = self.restored_file_mark = self.restored_lineage = ""
         self.encode_lineage: Callable[[], str] = str
-        self.has_edited_settings: Callable[[str], bool] = lambda _: False
+        self.check_origin: Callable[[StateRecord], bool] = lambda _: False
+        """Returns whether the user continues the state of a record with other code or settings. The script's constants
+        are then kept."""
         """Returns whether an edit of a mounted file has changed the settings since the state with a lineage."""
         self.optimizers: OptimizerState | None = None
         self._roots = StateRoots(models={})
@@ -368,23 +369,20 @@ class CheckedState:
         }
         return PackedRecord({"record": record.state_dict(), "optimizers": optimizers}, references, record.frozen, start)
 
-    def load(
-        self, packed: Mapping[str, Any], *, is_resized: bool, can_refuse: bool, allows_changes: bool = False
-    ) -> None:
+    def load(self, packed: Mapping[str, Any], *, is_resized: bool, can_refuse: bool) -> None:
         """Load the result of `add_checksums`, and compare it and the client's weights with the record.
 
         Args:
             packed: This rank's result of `add_checksums`, or a replica's if the group has grown.
             is_resized: Whether the group had another size.
             can_refuse: Whether there is another source.
-            allows_changes: See `confirm_checkpoint`.
 
         Raises:
             RecoveryError: The load has not reached the live objects.
         """
         assert self.optimizers is not None
         record = StateRecord.from_state_dict(packed["record"])
-        is_changed = self._is_changed(record, allows_changes=allows_changes)
+        is_changed = self.check_origin(record)
         self._weights = {}
         if is_resized and not (record.are_replicas_equal and record.are_optimizers_equal):
             lost = "each rank's own weights and optimizer state in a group of another size"
@@ -395,7 +393,7 @@ class CheckedState:
             export, can_refuse = replace(export, checksums={}, constants={}), False
         self._load_record(record, export, is_changed=is_changed)
         self._check_weights(record, record, omitted=record.frozen)
-        is_optimizer_equal = self._check_client(record, allows_changes=allows_changes or is_changed)
+        is_optimizer_equal = self._check_client(record, allows_changes=is_changed)
         if not is_optimizer_equal and can_refuse and record.is_client_plain and not is_resized:
             raise StateMismatchError("the optimizer state differs after loading")
         if names := find_differences(record.optimizer, self._checksum_optimizers()):
@@ -405,12 +403,6 @@ class CheckedState:
             self._checks.add_not_restored(problem, Check.OPTIMIZER, kind=self._classify_optimizer(record))
         elif is_optimizer_equal:
             self._checks.add_passed(Check.OPTIMIZER)
-
-    def _is_changed(self, record: StateRecord, *, allows_changes: bool) -> bool:
-        """Return whether the user continues the state of a record with other code or settings."""
-        if is_update(record.job_uid, self._code_id) or (allows_changes and record.job_uid != self._code_id):
-            return True
-        return self.has_edited_settings(record.lineage)
 
     def _classify_optimizer(self, record: StateRecord) -> Deviation:
         """Return the kind of a difference in the optimizers, which the record may have explained already."""
@@ -493,15 +485,13 @@ class CheckedState:
             "weights": {name: list_dense_parts(tensor) for name, tensor in weights.items() if name not in changed},
         })  # fmt: skip
 
-    def confirm_checkpoint(self, directory: Path, rank: int, *, is_resized: bool, allows_changes: bool) -> None:
+    def confirm_checkpoint(self, directory: Path, rank: int, *, is_resized: bool) -> None:
         """Restore the tracked state from a checkpoint, and check the state that the client has loaded from it.
 
         Args:
             directory: The checkpoint.
             rank: This rank.
             is_resized: Whether another number of ranks wrote the checkpoint.
-            allows_changes: Whether the script may differ from the script of an earlier job. Its constants are then
-                kept, as they always are after an update.
 
         Raises:
             StateMismatchError: A weight differs from the one that was saved.
@@ -512,7 +502,7 @@ class CheckedState:
             return
         record = (_read_record(directory, rank, first) if rank else None) or first
         export = record.export
-        is_changed = self._is_changed(record, allows_changes=allows_changes)
+        is_changed = self.check_origin(record)
         if is_resized or record.layout != self._layout or is_changed:
             export = replace(export, checksums={}, constants={})
         if self._roots.is_tracked and (path := find_tensors_file(directory, rank, is_resized=is_resized)) is not None:
@@ -522,7 +512,7 @@ class CheckedState:
             self._checks.add_unchecked("the weights and the optimizer state, which were saved in another layout")
             return
         self._check_weights(record, first, is_resized=is_resized)
-        is_optimizer_equal = self._check_client(record, allows_changes=allows_changes or is_changed)
+        is_optimizer_equal = self._check_client(record, allows_changes=is_changed)
         if names := find_differences(record.optimizer, self._checksum_optimizers()):
             lost = f"the optimizer state of {summarize_names(names)}"
             self._checks.add_not_restored(lost, kind=self._classify_optimizer(record))

@@ -19,6 +19,7 @@ from torch import nn
 from disttrain_contract.messages import RESIZED
 from disttrain_contract.stall import Phase
 from disttrain_contract.strategy import SAMPLE, StrategyConfig
+from disttrain_runtime.checkpoint.continuation import Decision
 from disttrain_runtime.checkpoint.framework import CallIdentity
 from disttrain_runtime.distributed.group import Group
 from disttrain_runtime.distributed.rendezvous import single_rank_group
@@ -138,7 +139,7 @@ class TaskTrainer:
         strategy.join(group)
         state.join(runtime)
         call = TrainingCall(
-            identity=CallIdentity(framework="Task", model="", settings={}, output_dir=""),
+            identity=CallIdentity(framework="Task", model="", settings=strategy.state.settings, output_dir=""),
             device=strategy.device,
             is_sharded=strategy.is_sharded,
             checks_data_position=True,
@@ -176,9 +177,11 @@ class TaskTrainer:
             self._state.call_after_load(lambda: session.track_state(self._state.build_roots()))
         else:
             session.track_state(self._state.build_roots())
-        session.record_hyperparameters(strategy.state.hyperparameters)
+        session.origins.record_hyperparameters(strategy.state.hyperparameters)
         session.restore()
-        if strategy.reapply_hyperparameters(start.step, session.restored_hyperparameters):
+        earlier = session.origins.saved.hyperparameters
+        may_differ = session.origins.verdict.decision is Decision.TAKE_SETTINGS or not earlier
+        if may_differ and strategy.reapply_hyperparameters(start.step, earlier):
             session.report_edit("the optimizer's new settings")
             session.status.log("training continues with the new settings of the optimizer and its schedule")
         self._report_limits(get_saved_world_size(start) if 0 < start.step < self._task.total_steps else None)

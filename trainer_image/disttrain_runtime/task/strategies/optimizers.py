@@ -18,6 +18,7 @@ from torch.optim import Muon, Optimizer
 from torch.optim.lr_scheduler import LRScheduler, OneCycleLR
 
 from disttrain_runtime.errors import TaskError
+from disttrain_runtime.system.hashing import hash_description
 from disttrain_runtime.task import OWN_LOOP_ADVICE, Task
 from disttrain_runtime.task.strategies.combined_optimizer import (
     CombinedOptimizer,
@@ -195,6 +196,12 @@ def _replay(
         } - {"params"}
         group.update({k: new_group[k] for k in scheduled})
     return True
+
+
+def digest_schedule(schedule: LRScheduler | None) -> str:
+    """Return a hash of the numbers and words in a new schedule. The text of another object may have its address."""
+    values = _flatten_values(schedule.state_dict()) if schedule is not None else {}
+    return hash_description({path: text for path, text in values.items() if " at 0x" not in text})
 
 
 def _flatten_values(state: Any, path: str = "") -> dict[str, str]:

@@ -23,7 +23,12 @@ from disttrain_runtime.serialization.structure import restore_layouts
 from disttrain_runtime.task import Task
 from disttrain_runtime.task.checkpoint.lazy import LazyTensor
 from disttrain_runtime.task.strategies.combined_optimizer import list_optimizers, list_schedules
-from disttrain_runtime.task.strategies.optimizers import build_optimizer, needs_whole_matrices, takes_metric
+from disttrain_runtime.task.strategies.optimizers import (
+    build_optimizer,
+    digest_schedule,
+    needs_whole_matrices,
+    takes_metric,
+)
 from disttrain_runtime.task.strategies.parallel.dtensor import (
     from_local_like,
     get_local_slice,
@@ -49,6 +54,8 @@ class TrainState:
         self.optimizer, self.schedule = build_optimizer(task, list(shard.model.parameters()))
         self.hyperparameters = read_hyperparameters(list_optimizers(self.optimizer))
         """The settings with which the task creates its optimizer."""
+        self.settings = {"the schedule": digest_schedule(self.schedule)}
+        """The value for `CallIdentity.settings`."""
         self.metric_schedules = [schedule for schedule in list_schedules(self.schedule) if takes_metric(schedule)]
         self.step_schedules = [schedule for schedule in list_schedules(self.schedule) if not takes_metric(schedule)]
         self.needs_whole_matrices = needs_whole_matrices(self.optimizer)

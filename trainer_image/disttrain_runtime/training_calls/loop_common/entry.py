@@ -43,7 +43,7 @@ from disttrain_runtime.training_calls.frames import (
     list_script_frames,
     read_frame,
 )
-from disttrain_runtime.training_calls.hyperparameters import list_hyperparameters, read_hyperparameters
+from disttrain_runtime.training_calls.hyperparameters import describe_layers, list_hyperparameters, read_hyperparameters
 from disttrain_runtime.training_calls.loop_common.roots import LoopObjects, list_outer_variables
 
 _MAX_VALUES = 1024
@@ -124,6 +124,7 @@ def describe_entry(
         loops=loops,
         seed=str(torch.initial_seed()),
         input_files=read_inputs(is_named=iteration.is_named),
+        layers=describe_layers(objects.models.values()),
         is_later_call=_executions.total() > 1,
     )
 

@@ -445,13 +445,10 @@ class ProtectCall(LoopClient):
 
     def _apply_new_settings(self, earlier: LoopEntry) -> bool:
         """Let the values that this run sets differently take effect, report them, and return whether there are any."""
-        checks = self._session.checks
-        if is_edited := self._entry.source != earlier.source:
-            checks.add_change("the edit of the script")
         if changed := self._entry.list_changed_settings(earlier):
             apply_hyperparameters(self._objects.optimizers, earlier.hyperparameters, self._entry.hyperparameters)
-            checks.add_change(f"settings that have changed ({summarize_names(changed)})")
-        return is_edited or bool(changed)
+            self._session.checks.add_change(f"settings that have changed ({summarize_names(changed)})")
+        return self._entry.source != earlier.source or bool(changed)
 
     def _restore_loader(self, position: BlockPosition) -> None:
         saved, checks = position.loader, self._session.checks
@@ -459,7 +456,7 @@ class ProtectCall(LoopClient):
             if saved is not None or self._loader is not None:
                 checks.add_not_restored("the data position (only one of the runs has a loader)", Check.DATA_POSITION)
             return
-        restarts_epoch = bool(saved.batches) and get_config().identity.uses_plain_resume and not self.is_finished
+        restarts_epoch = bool(saved.batches) and get_config().identity.source.is_incomplete and not self.is_finished
         if restarts_epoch and get_config().run.require_exact:
             raise InexactRecoveryError(
                 f"the loader cannot return to its position at step {self.step}. The job fails because "

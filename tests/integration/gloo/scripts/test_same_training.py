@@ -1,0 +1,110 @@
+"""A state continues only its own training: each client, from memory and from the volume, for each kind of change.
+
+`test_continuation.py` has all kinds for the decision alone, and `test_task_update.py` has the client `Task`.
+"""
+
+import itertools
+import json
+import re
+
+import pytest
+
+from disttrain_contract.messages import Failure
+from support.harness.local_run import SCRIPTS
+from support.harness.script_job import ScriptJob, save_every, write_earlier
+
+pytestmark = pytest.mark.torch
+
+LOSS = "def compute_loss(outputs, labels):\n    return (outputs - labels).square().mean()\n"
+EDITS = {
+    "comment": ("losses.py", f"# The error.\n{LOSS}"),
+    "module": ("losses.py", LOSS.replace("square", "abs")),
+    "edited rate": ("settings.json", '{"rate": 0.002}'),
+}
+DRAWS = {
+    "name": {"name": "second", "folder": "out/2026-01-02_10-05-30"},
+    "drawn rate": {"rate": 0.002},
+    "drawn dropout": {"dropout": 0.3},
+}
+CLIENTS = ["trainer", "lightning", "loop", "protect"]
+QUICK = {
+    ("lightning", "memory", "drawn rate"),
+    ("lightning", "volume", "name"),
+    ("loop", "memory", "module"),
+    ("protect", "module"),
+}
+
+
+def list_cases(*columns):
+    return [pytest.param(*row, marks=[] if row in QUICK else pytest.mark.more) for row in itertools.product(*columns)]
+
+
+def create_job(folder, client, **checkpoint):
+    return ScriptJob(
+        folder, ["python", SCRIPTS / "same_training.py", client], ranks=1, env={"DRAWN": "{}"},
+        framework=client if client in ("trainer", "lightning") else None, resume_loops=client == "loop",
+        snapshot_every_steps=3, checkpoint=save_every(3, **checkpoint),
+    )  # fmt: skip
+
+
+def fail_once(folder, client):
+    (folder / "losses.py").write_text(LOSS)
+    write_earlier(folder / "settings.json", '{"rate": 0.01}')
+    job = create_job(folder, client)
+    assert not job.start()
+    return job
+
+
+def apply_change(job, change):
+    if change in EDITS:
+        write_earlier(job.folder / EDITS[change][0], EDITS[change][1])
+    job._env["DRAWN"] = json.dumps(DRAWS.get(change, {}))
+
+
+def list_rates(job):
+    return re.findall(r"rate=(\S+)", job.log)
+
+
+@pytest.mark.parametrize(("client", "source", "change"), list_cases(CLIENTS, ["memory", "volume"], [*EDITS, *DRAWS]))
+def test_restart(tmp_path, client, source, change):
+    job = fail_once(tmp_path, client)
+    earlier = len(list_rates(job))
+    apply_change(job, change)
+    if source == "volume":
+        job.memory.clear()
+    # This Lightning module shows its rate only when the state is being loaded.
+    job.run(failures=int((client, change) == ("lightning", "drawn rate")))
+
+    steps = 12 if change.startswith("drawn") else 9
+    assert list_rates(job)[earlier:] == ["0.002" if change.endswith("rate") else "0.01"] * steps
+    if change in ("comment", "name"):
+        job.assert_restored(source, 3, repeated_steps=2)
+    elif change in EDITS:
+        assert f"the effect of the edit of {EDITS[change][0]}" in job.recovery.unchecked
+        assert job.restores == [f"{source} 3"] and not job.not_restored and not job.recovery.difference
+
+
+@pytest.mark.parametrize(("client", "change"), list_cases(CLIENTS, [*EDITS, "name"]))
+def test_new_job(tmp_path, client, change):
+    fail_once(tmp_path, client)
+    job = create_job(tmp_path, client)
+    apply_change(job, change)
+    if change in ("module", "edited rate"):
+        for _ in range(2):  # The first attempt must not leave a record that the second takes for its own.
+            assert not job.start() and not list_rates(job)
+            failure = job.reports.of(Failure)[-1]
+            assert failure.failure_class == "RunChanged" and f"the edit of {EDITS[change][0]}" in failure.message
+        job = create_job(tmp_path, client, resume="Always")
+    assert job.run().restores == ["volume 3"]
+    assert list_rates(job) == ["0.002" if change == "edited rate" else "0.01"] * 9
+
+
+@pytest.mark.more
+@pytest.mark.parametrize("client", ["trainer", "lightning"])
+@pytest.mark.parametrize(("change", "steps"), [("name", 0), ("drawn rate", 12), ("drawn dropout", 12)])
+def test_result(tmp_path, client, change, steps):
+    job = fail_once(tmp_path, client).run()
+    earlier = len(list_rates(job))
+    apply_change(job, change)
+    job.run(failures=int((client, change) == ("lightning", "drawn rate")))
+    assert len(list_rates(job)) == earlier + steps

@@ -1,0 +1,100 @@
+"""The decision about a state, for each kind of change and each relation between the two starts."""
+
+from dataclasses import replace
+
+import pytest
+
+from disttrain_runtime.checkpoint.continuation import Decision, Module, Origin, decide_start
+from disttrain_runtime.rank.input_files import InputFile
+
+pytestmark = pytest.mark.torch
+
+SETTINGS = {
+    "model.rate": "0.1", "batch_size": "64", "max_epochs": "4", "seed": "1", "model.activation": "a",
+    "model.run_name": "a", "model.hparams.data_dir": "a", "model.optimizer_name": "a", "warmup": "30",
+}  # fmt: skip
+SAVED = Origin(
+    code_id="a",
+    run="first",
+    world_size=2,
+    modules={"losses": Module(file="losses.py", contents="a", syntax="a")},
+    settings=SETTINGS,
+    hyperparameters={"lr": "0.1"},
+    input_files={"config.yaml": InputFile(numbers="0.1")},
+)
+DECISIONS = dict(zip("CTBR", Decision, strict=True))
+NEW_RATE = {"hyperparameters": {"lr": "0.2"}}
+
+
+def with_settings(**changes):
+    return {"settings": {name: changes.get(name.rpartition(".")[2], value) for name, value in SETTINGS.items()}}
+
+
+def with_module(syntax):
+    return {"modules": {"losses": Module(file="losses.py", contents="b", syntax=syntax)}}
+
+
+def with_config(numbers, **flags):
+    return {"input_files": {"config.yaml": InputFile(numbers=numbers, **flags)}}
+
+
+# The letters are for a restart, the restart of a finished call, the restart of a task, and a new job.
+TABLE = {
+    "nothing": ({}, "CCCC"),
+    "comment": (with_module("a"), "CCCC"),
+    "module": (with_module("b"), "TTTR"),
+    "module that is imported later": ({"modules": {}}, "CCCC"),
+    "run name": (with_settings(run_name="b"), "CCCC"),
+    "other name": (with_settings(data_dir="b"), "CBTR"),
+    "name of a method": (with_settings(optimizer_name="b"), "BBTR"),
+    "seed": (with_settings(seed="2"), "CBTR"),
+    "drawn rate": (with_settings(rate="0.2"), "BBTR"),
+    "drawn rate of the optimizer": (NEW_RATE, "BBTR"),
+    "drawn optimizer": ({"hyperparameters": {"lr": "0.1", "momentum": "0.9"}}, "BBTR"),
+    "drawn word": (with_settings(activation="b"), "BBTR"),
+    "drawn count": (with_settings(batch_size="32"), "BBTR"),
+    "drawn length": (with_settings(max_epochs="8") | {"input_files": {}}, "BBTR"),
+    "length in a configuration": (with_settings(max_epochs="8"), "CBTR"),
+    "edited rate": (NEW_RATE | with_settings(rate="0.2") | with_config("0.2"), "TTTR"),
+    "drawn rate and an edited comment": (NEW_RATE | with_module("a"), "BBTR"),
+    "drawn rate and another edited number": (NEW_RATE | with_config("0.1 0.7"), "BBTR"),
+    "drawn rate in a generated file": (NEW_RATE | with_config("0.2", is_own=True), "BBTR"),
+    "other number in a configuration": (with_config("0.7"), "CCCC"),
+    "own resume": (NEW_RATE | {"trained_weights": 1}, "CCTC"),
+    "resize": (NEW_RATE | with_settings(batch_size="32", warmup="7") | {"world_size": 4}, "CCTC"),
+    "resize and another rate": ({"hyperparameters": {"lr": "0.7"}, "world_size": 4}, "CCTR"),
+    "variables of a suspended job": (NEW_RATE | {"run": "second"}, "TTTR"),
+}
+
+
+@pytest.mark.parametrize(("changes", "expected"), TABLE.values(), ids=TABLE)
+def test_decision(changes, expected):
+    start = replace(SAVED, **changes)
+    unasked = [
+        decide_start(SAVED, start),
+        decide_start(SAVED, start, is_finished=True),
+        decide_start(SAVED, start, is_task=True),
+        decide_start(SAVED, replace(start, code_id="b")),
+    ]
+    assert [verdict.decision for verdict in unasked] == [DECISIONS[letter] for letter in expected]
+    asked = [
+        decide_start(SAVED, replace(start, code_id="a#1")),
+        decide_start(SAVED, replace(start, code_id="b#1")),
+        decide_start(SAVED, replace(start, code_id="b"), allows_changes=True),
+    ]
+    assert {verdict.decision for verdict in asked} == {Decision.TAKE_SETTINGS}
+    assert decide_start(SAVED, start, allows_changes=True) == unasked[0], "the policy is only for an earlier job"
+
+
+@pytest.mark.parametrize(
+    ("kind", "change"),
+    [
+        ("comment", ""),
+        ("other name", ""),
+        ("module", "the edit of losses.py"),
+        ("edited rate", "the edit of config.yaml"),
+        ("seed", "settings that have changed (seed)"),
+    ],
+)
+def test_restart_names_what_can_reach_the_result(kind, change):
+    assert decide_start(SAVED, replace(SAVED, **TABLE[kind][0])).change == change
