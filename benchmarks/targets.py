@@ -14,7 +14,7 @@ from typing import Any
 
 TARGETS = Path(__file__).parent / "results" / "targets.json"
 PAGE = Path(__file__).parents[1] / "docs" / "benchmarks.md"
-MISSES_PAGE = Path(__file__).parent / "README.md"
+README = Path(__file__).parent / "README.md"
 SUMMARIES = {
     "protection": {
         "whole_job_time": "A job with 1 GB of state and no fault, from its launch to its exit",
@@ -89,7 +89,7 @@ def record_target(name: str, value: float, target: str | None, **details: Any) -
 def write_tables(results: Mapping[str, Mapping[str, Any]]) -> None:
     """Write the tables of both pages."""
     replace_block(PAGE, "correctness", f"\n{format_counts(results)}\n")
-    replace_block(MISSES_PAGE, "missed", f"\n{format_misses(results)}\n")
+    replace_block(README, "missed", f"\n{format_misses(results)}\n")
     for block, labels in SUMMARIES.items():
         replace_block(PAGE, block, f"\n{format_summary(results, labels)}\n")
 

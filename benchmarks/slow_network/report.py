@@ -9,7 +9,7 @@ from statistics import median
 from matplotlib.figure import Figure
 
 from benchmarks.slow_network.jobs import POWER_SGD, TORCH_HOOK, TORCHRUN, Result
-from benchmarks.targets import PAGE, record_target, replace_block
+from benchmarks.targets import PAGE, README, record_target, replace_block
 from dev.access import REPOSITORY
 
 FIGURE = REPOSITORY / "docs/images/slow-network.png"
@@ -40,7 +40,7 @@ def publish(results: Sequence[Result]) -> None:
     lines = ["| Method | Steps | Final loss | Traffic | Time | Mean of steps 12 to 19 |", "|---" * 6 + "|"]
     pretrained = (each for each in shown if each.job.pretrained)
     lines += [_format_row(each, f"{each.curve[-1][0]:.0f} s", f"{each.step_seconds:.1f} s") for each in pretrained]
-    replace_block(PAGE, "pretrained", "\n" + "\n".join(lines) + "\n\n")
+    replace_block(README, "pretrained", "\n" + "\n".join(lines) + "\n\n")
     _draw_curves(small, losses[min(losses)])
 
 

@@ -10,7 +10,7 @@ from benchmarks import targets
 
 @pytest.fixture(autouse=True)
 def copy_files(tmp_path, monkeypatch):
-    for name in ("TARGETS", "PAGE", "MISSES_PAGE"):
+    for name in ("TARGETS", "PAGE", "README"):
         monkeypatch.setattr(targets, name, Path(shutil.copy(getattr(targets, name), tmp_path)))
 
 
@@ -22,7 +22,7 @@ def test_record_target_updates_results_and_page(value, target, met):
     targets.record_target("speed", value, target, ours="1 s", baseline="5 s", n=3)
     results = json.loads(targets.TARGETS.read_text())
     assert (results["other"]["met"], results["speed"]["met"]) == (True, met)
-    assert ("| `speed` |" in targets.MISSES_PAGE.read_text()) != met
+    assert ("| `speed` |" in targets.README.read_text()) != met
 
 
 def test_only_the_block_is_replaced():
@@ -38,9 +38,9 @@ def test_summary_names_the_version_and_the_command():
 
 
 def test_page_has_the_recorded_results():
-    pages = targets.PAGE.read_text(), targets.MISSES_PAGE.read_text()
+    pages = targets.PAGE.read_text(), targets.README.read_text()
     targets.write_tables(json.loads(targets.TARGETS.read_text()))
-    assert (targets.PAGE.read_text(), targets.MISSES_PAGE.read_text()) == pages, "run `python -m benchmarks.targets`"
+    assert (targets.PAGE.read_text(), targets.README.read_text()) == pages, "run `python -m benchmarks.targets`"
 
 
 def test_summary_omits_a_target_without_a_result():
