@@ -76,16 +76,6 @@ class JobIdentity:
     """The identity of the run."""
 
     @property
-    def rejects_snapshot(self) -> bool:
-        """See `StateSource.drops_snapshot`."""
-        return self.source.drops_snapshot
-
-    @property
-    def uses_plain_resume(self) -> bool:
-        """See `StateSource.is_incomplete`."""
-        return self.source.is_incomplete
-
-    @property
     def code_id(self) -> str:
         """Identifies the job and its revision, within which the code stays the same. See `run_record.is_update`."""
         return f"{self.job_uid}{REVISION_SEPARATOR}{self.revision}" if self.revision else self.job_uid
