@@ -13,7 +13,7 @@ from unittest.mock import Mock
 import numpy as np
 import pytest
 import torch
-from torch.utils.data import DataLoader, Dataset, IterableDataset
+from torch.utils.data import DataLoader, Dataset, IterableDataset, WeightedRandomSampler
 
 from disttrain_runtime.errors import RecoveryError
 from disttrain_runtime.rank.checks import Check, RecoveryChecks
@@ -130,6 +130,78 @@ def test_this_epoch_and_the_next_continue_exactly(kind: str, step: int) -> None:
         torch.testing.assert_close(rest, batches[step : 12 if step <= 6 else 18], rtol=0, atol=0)
         rank.checks.add_passed.assert_called_once_with(Check.DATA_POSITION)
         rank.checks.add_not_restored.assert_not_called()
+
+
+class Shift:
+    def __init__(self, amount: float) -> None:
+        self.amount = amount
+
+    def __call__(self, value: float) -> float:
+        return value + self.amount
+
+
+class Transformed(torch.utils.data.Dataset):
+    def __init__(self) -> None:
+        self.first = self.transforms = [Shift(100), Shift(1000)]
+        self.rows, self.is_negated = np.arange(24.0), False
+
+    def __len__(self) -> int:
+        return 24
+
+    def __getitem__(self, index: int) -> tuple[int, float]:
+        return index, sum(transform(self.rows[index]) for transform in self.transforms) * (-1) ** self.is_negated
+
+
+ASSIGNMENTS = {
+    "replaced list": lambda loader: setattr(loader.dataset, "transforms", [Shift(0.5)]),
+    "shortened list": lambda loader: loader.dataset.transforms.pop(),
+    "array": lambda loader: loader.dataset.rows.fill(7),
+    "flag": lambda loader: setattr(loader.dataset, "is_negated", True),
+    "weights in place": lambda loader: loader.sampler.weights[:20].zero_(),
+    "new weights": lambda loader: setattr(loader.sampler, "weights", torch.arange(24.0).double() ** 4),
+}
+
+
+def train_with_assignment(assign: Any, assigned_after: int, record: bytes = b"", step: int = 0) -> tuple[Any, ...]:
+    """Train up to step 24 in epochs of 6, and return the rank, its batches and its records with the random states."""
+    rank, batches, records = Rank(Transformed()), [], []
+    rank.loader = DataLoader(Transformed(), 4, sampler=WeightedRandomSampler(torch.ones(24), 24))
+    iterator: Iterator[Any] = iter(())
+    torch.manual_seed(0)
+    if record:
+        rank.recorder.load(record)
+        iterator = rank.recorder.resume(GROUP, rank.loader, EpochSource(partial(iter, rank.loader))).iterator
+        rank.recorder.finish_resume()
+    for done in range(step, 24):
+        if done % 6 == 0:
+            torch.manual_seed(done)
+            rank.recorder.start_epoch(rank.loader)
+            iterator = iter(rank.loader)
+        with rank.recorder.record_load(iterator) as recorded:
+            batches.append(next(recorded))
+        if done + 1 == assigned_after:
+            assign(rank.loader)
+        records.append(rank.recorder.capture())
+    return rank, batches, records
+
+
+@pytest.mark.parametrize("kind", ASSIGNMENTS)
+@pytest.mark.parametrize(("assigned_after", "step"), [(6, 7), (6, 16), (8, 11)])
+def test_assignments_survive_two_recoveries(kind: str, assigned_after: int, step: int) -> None:
+    original, batches, records = train_with_assignment(ASSIGNMENTS[kind], assigned_after)
+    record = records[step - 1]
+    for start in (step, step + 4):
+        rank, rest, later = train_with_assignment(None, 0, record, start)
+        torch.testing.assert_close(rest, batches[start:], rtol=0, atol=0)
+        rank.checks.add_not_restored.assert_not_called()
+        assert len(rank.loader.dataset.first) == len(original.loader.dataset.first), "an alias sees the same changes"
+        record = later[3]
+
+
+def test_assigned_function_is_named() -> None:
+    records = train_with_assignment(lambda loader: setattr(loader.dataset, "transforms", [lambda x: x]), 6)[2]
+    lost = train_with_assignment(None, 0, records[9], 10)[0].checks.add_not_restored
+    lost.assert_called_with("what training has assigned to the loader's dataset.transforms")
 
 
 def test_wrong_method_is_followed_by_a_replay() -> None:

@@ -346,6 +346,20 @@ def list_reachable(root: object) -> list[Any]:
     return values
 
 
+def list_fixed_parts(root: object) -> dict[str, Any]:
+    """Return the objects of `list_reachable` by their paths, without streams and what only they or functions hold."""
+    parts: dict[str, Any] = {}
+
+    def is_stream(value: Any) -> bool:
+        return IterableDataset in type(value).__mro__
+
+    with suppress(Exception):  # The script's objects may fail in any way when they are inspected.
+        for node in _walk(root, (), lambda value: is_stream(value) or type(value) in (FunctionType, MethodType)):
+            if not is_stream(node.value):
+                parts[node.path] = node.value
+    return parts
+
+
 def list_members(root: object, is_leaf: Callable[[Any], bool]) -> list[Any]:
     """Do the same as `list_reachable`, but enter neither leaves nor functions, which may lead to unrelated objects."""
 

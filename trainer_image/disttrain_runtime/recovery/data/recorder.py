@@ -29,6 +29,7 @@ from disttrain_contract.compat import IntEnum
 from disttrain_runtime.distributed.group import Group
 from disttrain_runtime.errors import RecoveryError
 from disttrain_runtime.rank.checks import Check, Deviation, RecoveryChecks
+from disttrain_runtime.recovery.data.assignments import Assignments
 from disttrain_runtime.recovery.data.attributes import LoaderAttributes, Values
 from disttrain_runtime.recovery.data.digests import BatchDigests, batch_listeners
 from disttrain_runtime.recovery.data.epochs import StreamEpochs, ignore_outdated_states
@@ -214,6 +215,7 @@ class DataRecorder:
         self._checks = checks
         self._opens_lazily = opens_lazily
         self._attributes = LoaderAttributes(excluded)
+        self._assignments = Assignments()
         self.batches = 0
         self._loader: object = None
         self._start = _Load()
@@ -261,7 +263,7 @@ class DataRecorder:
     def fork(self) -> DataRecorder:
         """Return a recorder for a further pass over the loader, which may overlap with the current one."""
         other = copy.copy(self)
-        other._attributes = copy.copy(self._attributes)
+        other._attributes, other._assignments = copy.copy(self._attributes), self._assignments.fork()
         return other
 
     def start_epoch(self, loader: object, batches: int = 0) -> None:
@@ -272,6 +274,7 @@ class DataRecorder:
             batches: How many batches the framework skips by itself.
         """
         self.watch(loader)
+        self._assignments.start_epoch(loader)
         if not self._is_live and self._checks.has_restored:
             self._checks.add_unchecked(_NO_RECORD)
         elif not self._is_live:  # A failure may have interrupted the first step.
@@ -321,6 +324,7 @@ class DataRecorder:
     def _add_load(self, digests: BatchDigests, count: int) -> None:
         if not self._loads:  # Some objects are created with the first batch.
             self._attributes.find(self._loader)
+            self._assignments.scan(self._loader, has_loaded=True)
         self._attributes.find_positions(self._next.values)
         self._next.unread, self._next.count, self._next.samples = digests, count, self._digest_samples()
         self._loads = [*self._loads[:1], *self._loads[1:][-1:], self._next]
@@ -376,7 +380,8 @@ class DataRecorder:
         )
         first = self.first_repeated
         states = {index: state for index, state in self._states.items() if index <= first}
-        passes = encode_state(lambda: {"passes": [each.capture(first) for each in self._passes], "states": states})
+        others = {"states": states, "assigned": self._assignments.capture(self._loader if self._is_live else None)}
+        passes = encode_state(lambda: {"passes": [each.capture(first) for each in self._passes], **others})
         return join_parts(encode_record(header), passes, *parts)
 
     # Resuming
@@ -392,6 +397,7 @@ class DataRecorder:
         header = decode_record(_Header, encoded_header)
         saved = decode_state(passes) if passes else {"passes": [], "states": {}}
         self._passes, self._states = list(map(PassTracker.load, saved["passes"])), saved["states"]
+        self._assignments.load(saved.get("assigned"))
         self.batches = header.batches
         self._start = header.epoch_start.to_load(parts)
         self._values = header.latest.to_load(parts).values
@@ -405,6 +411,7 @@ class DataRecorder:
         self._passes = []
         self._states = {}
         self._values = {}
+        self._assignments.load(None)
 
     def resume(self, group: Group, loader: object, source: EpochSource) -> Resumed:
         """Return the loader to the recorded position, and verify it. This changes the global generators. Collective.
@@ -545,6 +552,7 @@ class DataRecorder:
         return Resumed(iterator, [batch for _, batch in batches], compare(loads[-1]))
 
     def _prepare(self, method: Method, first: int, source: EpochSource) -> None:
+        self._assignments.restore(self._loader, is_start=True)
         self._passes = [
             tracker.prepare(part, method, first, source.shift, source.on_skip)
             for tracker, part in zip(self._passes, self._loaders, strict=True)
@@ -610,6 +618,8 @@ class DataRecorder:
                 return
             source.on_batch()
             if index == first:
+                self._assignments.scan(self._loader, has_loaded=True)
+                self._assignments.restore(self._loader, is_start=False)
                 self._attributes.find(self._loader)
             if logs and time.monotonic() - logged >= _LOG_SECONDS:
                 logged = time.monotonic()
@@ -638,6 +648,8 @@ class DataRecorder:
 
     def finish_resume(self) -> None:
         """Put back the attributes that have changed between the last load and `capture`."""
+        if lost := self._assignments.restore(self._loader, is_start=False):
+            self._checks.add_not_restored(f"what training has assigned to the loader's {summarize_names(lost)}")
         self._attributes.restore(self._values)
         self._is_live = True
 
