@@ -222,6 +222,35 @@ def test_items_that_cannot_be_put_back_are_noticed():
     assert batches.starts_late
 
 
+class NoisyStream(torch.utils.data.IterableDataset):
+    def __iter__(self):
+        return (value + torch.rand(()) for value in DATA)
+
+
+def dispatch(loader):
+    """Join three batches, read one group ahead and pad the last group with the first, as Accelerate does for ranks."""
+    batches = iter(loader)
+    groups = (torch.cat([batch, *itertools.islice(batches, 2)]) for batch in batches)
+    first = None
+    for group, _ in itertools.pairwise(itertools.chain(groups, [None])):
+        first = group.clone() if first is None else first
+        yield torch.cat([group, first])[:3].square().sum()
+
+
+@pytest.mark.parametrize("dataset", [DATA, NoisyStream()], ids=["indices", "stream"])
+@pytest.mark.parametrize("count", range(1, 8))
+def test_iterator_that_joins_batches_continues(dataset, count):
+    torch.manual_seed(0)
+    original = Cursor("batches", dispatch(DataLoader(dataset)))
+    take(original, count)
+    position, rng = original.capture(), torch.get_rng_state()
+    expected = take(original, 20)
+
+    resumed = seek(Cursor("batches", dispatch(DataLoader(dataset))), position)
+    torch.set_rng_state(rng)
+    assert take(resumed, 20) == expected
+
+
 @pytest.mark.parametrize("count", [4, 9, 29])
 def test_iterator_that_keeps_batches_is_refused(count):
     position = capture_after(itertools.cycle(DataLoader(DATA)), count)

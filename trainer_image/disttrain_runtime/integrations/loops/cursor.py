@@ -64,6 +64,7 @@ from disttrain_runtime.training_calls.loop_common.recording import is_recording_
 
 _MAX_RECORDED_ITEMS = 16
 """If a step takes more items without tensors from one iterator, they are tokens or samples and are only counted."""
+_MAX_HELD_BATCHES = 512
 _WATCHED_PLACEHOLDERS = 16
 _STALE_PLACEHOLDERS = 2
 """How many may outlive a seek without being used, as in the tuple that `enumerate` reuses."""
@@ -214,6 +215,15 @@ class _LoaderUse:
     lengths: list[int] = field(default_factory=list)
     """The number of batches of each earlier pass."""
     replay: _Replay | None = None
+    items: deque[int] = field(default_factory=lambda: deque(maxlen=_MAX_HELD_BATCHES))
+    """For each batch of the cursor's last two items, the index of that item. The iterator may still hold these."""
+
+    def count_batch(self, item: int) -> int:
+        """Note that a batch is taken for an item, and return how many of the last batches a seek has to load."""
+        self.items.append(item)
+        while self.items[0] < item - 1:
+            self.items.popleft()
+        return max(2, len(self.items))
 
     @property
     def current(self) -> LoaderPass:
@@ -230,6 +240,7 @@ class _Replay:
     """The global generators after the load of each of `batches`."""
     offset: int
     start: int
+    first_batches: Sequence[Any]
     placeholders: list[list[weakref.ref[Any]]] = field(default_factory=list)
     """The parts of each recent placeholder."""
 
@@ -311,6 +322,7 @@ class LoaderPass:
     def _take(self) -> Any:
         reader = _get_reader()
         use = reader.find_use(self) if reader is not None else None
+        num_kept = use.count_batch(_active[0].count) if use is not None and _is_main_thread() else 2
         if use is not None and use.replay is not None:
             return self._replay(use, use.replay)
         assert self.iterator is not None
@@ -318,6 +330,7 @@ class LoaderPass:
         self.recorder.begin_load()
         try:
             batch = next(self.iterator)
+            self.recorder.num_kept = num_kept
             self.recorder.end_load(batch)
         finally:
             _exclude_time(reader, began)
@@ -341,7 +354,10 @@ class LoaderPass:
         self.count += 1
         if remaining <= len(replay.rngs):  # An iterator that reads ahead may augment the batch that it holds back.
             restore_rng(replay.rngs[-remaining])
-        return replay.batches[-remaining] if remaining <= len(replay.batches) else replay.create_placeholder()
+        if remaining <= len(replay.batches):
+            return replay.batches[-remaining]
+        is_first = is_last_pass and self.count <= len(replay.first_batches)
+        return replay.first_batches[self.count - 1] if is_first else replay.create_placeholder()
 
     def finish_replay(self, use: _LoaderUse, replay: _Replay) -> None:
         """Continue with the iterator that is at the recorded batch."""
@@ -726,7 +742,7 @@ class Cursor:
         loader = current.loader
         recorder = DataRecorder(checks)
         recorder.load(saved.record)
-        rngs: deque[bytes] = deque(maxlen=2)
+        rngs: deque[bytes] = deque(maxlen=recorder.num_kept)
 
         def end_batch() -> None:
             rngs.append(capture_rng())
@@ -735,7 +751,9 @@ class Cursor:
         def build_replay(resumed: Resumed, offset: int) -> _Replay:
             self._require_match(is_proven=resumed.match is not Match.DIFFERENT)
             lengths, batches = list(saved.lengths), resumed.batches or [None]
-            return _Replay(lengths, recorder, resumed.iterator, batches, [*rngs], offset, saved.start)
+            return _Replay(
+                lengths, recorder, resumed.iterator, batches, [*rngs], offset, saved.start, resumed.first_batches
+            )
 
         source = EpochSource(current.reopen, _list_methods(loader), on_batch=end_batch, on_skip=on_item)
         if current.iterator is not None and not saved.lengths and _has_one_pass(loader):

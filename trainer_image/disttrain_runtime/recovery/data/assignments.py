@@ -11,6 +11,7 @@ and the later changes after the first batch.
 from __future__ import annotations
 
 import copy
+import threading
 import weakref
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
@@ -113,7 +114,8 @@ class Assignments:
 
     def capture(self, loader: object) -> list[Any]:
         """Return values for `encode_state` and `load`. Without a loader, they are the last known ones."""
-        if loader is not None:
+        # A thread that loads ahead takes a record for every batch, and may not see the objects at rest.
+        if loader is not None and threading.current_thread() is threading.main_thread():
             self.scan(loader)
             self._latest = self._read(is_recent=True)
         return [{key: tuple(each) for key, each in members.items()} for members in (self._at_start, self._latest)]

@@ -111,11 +111,17 @@ class EpochSource:
 
 @dataclass(frozen=True, slots=True)
 class Resumed:
-    """An iterator at the restored position, and the last two batches that it has yielded."""
+    """An iterator at the restored position, and the last batches that it has yielded.
+
+    Attributes:
+        first_batches: The first ones of the pass, if the client takes several at a time. It may pad its last group
+            with these, as Accelerate's dispatcher does.
+    """
 
     iterator: Iterator[Any]
     batches: list[Any]
     match: Match = Match.UNKNOWN
+    first_batches: Sequence[Any] = ()
 
 
 @dataclass(slots=True)
@@ -188,7 +194,7 @@ class _Header:
         batches: How many batches of the epoch had been loaded.
         epoch_start: The generators and the loader's attributes at the start of the epoch.
         latest: The loader's attributes when the record was taken.
-        loads: The first load of the epoch and the last two.
+        loads: The first load of the epoch and the last `num_kept`.
     """
 
     version: int = RECORD_VERSION
@@ -196,6 +202,7 @@ class _Header:
     epoch_start: _SavedLoad
     latest: _SavedLoad
     loads: list[_SavedLoad]
+    num_kept: int = 2
 
 
 class DataRecorder:
@@ -209,6 +216,7 @@ class DataRecorder:
 
     Attributes:
         batches: How many batches of the current epoch have been loaded.
+        num_kept: How many of the last loads `resume` repeats. A client raises it while it holds back more batches.
     """
 
     def __init__(self, checks: RecoveryChecks, *, excluded: Sequence[object] = (), opens_lazily: bool = False) -> None:
@@ -217,11 +225,12 @@ class DataRecorder:
         self._attributes = LoaderAttributes(excluded)
         self._assignments = Assignments()
         self.batches = 0
+        self.num_kept = 2
         self._loader: object = None
         self._start = _Load()
         self._next = _Load()
         self._loads: list[_Load] = []
-        """The first load of the epoch and the last two."""
+        """The first load of the epoch and the last `num_kept`."""
         self._values: Values = {}
         """The attributes at the latest `capture`."""
         self._passes: list[PassTracker] = []
@@ -327,7 +336,7 @@ class DataRecorder:
             self._assignments.scan(self._loader, has_loaded=True)
         self._attributes.find_positions(self._next.values)
         self._next.unread, self._next.count, self._next.samples = digests, count, self._digest_samples()
-        self._loads = [*self._loads[:1], *self._loads[1:][-1:], self._next]
+        self._loads = [*self._loads[:1], *self._loads[1:][1 - self.num_kept :], self._next]
         self.batches += count
         if 0 in self._states and self._has_outdated_state:  # It was taken before the streams could be examined.
             del self._states[0]
@@ -350,7 +359,7 @@ class DataRecorder:
     def first_repeated(self) -> int:
         """The index of the first batch that `resume` has to load."""
         extra = self._reads_ahead or self._opens_lazily
-        return max(0, self._loads[-2:][0].first - extra if self._loads else self.batches - 1)
+        return max(0, self._loads[-self.num_kept :][0].first - extra if self._loads else self.batches - 1)
 
     @contextmanager
     def record_load(self, iterator: Iterator[Any]) -> Iterator[Iterator[Any]]:
@@ -377,6 +386,7 @@ class DataRecorder:
             epoch_start=_SavedLoad.from_load(self._start, parts),
             latest=_SavedLoad.from_load(_Load(values=self._values), parts),
             loads=[_SavedLoad.from_load(load, parts) for load in self._loads],
+            num_kept=self.num_kept,
         )
         first = self.first_repeated
         states = {index: state for index, state in self._states.items() if index <= first}
@@ -398,7 +408,7 @@ class DataRecorder:
         saved = decode_state(passes) if passes else {"passes": [], "states": {}}
         self._passes, self._states = list(map(PassTracker.load, saved["passes"])), saved["states"]
         self._assignments.load(saved.get("assigned"))
-        self.batches = header.batches
+        self.batches, self.num_kept = header.batches, header.num_kept
         self._start = header.epoch_start.to_load(parts)
         self._values = header.latest.to_load(parts).values
         self._loads = [load.to_load(parts) for load in header.loads]
@@ -531,9 +541,12 @@ class DataRecorder:
 
     def _try_method(self, group: Group, method: Method, source: EpochSource, best: Match | None) -> Resumed:
         """Load the batches up to the position. With `best`, give up unless the epoch's first batch matches better."""
+        is_grouped = self.num_kept > 2 and bool(self._loads) and source.shift == Shift()
+        num_first = min(self.num_kept, self.first_repeated) if is_grouped else 0
+        head = self._load_first_batches(source, num_first) if num_first and method <= Method.SKIP else []
         first, iterator = self._open(method, source, is_reader=group.is_rank_zero)
         reloaded = self._reload(iterator, first, source, logs=group.is_rank_zero)
-        batches: deque[Any] = deque(maxlen=2)
+        batches: deque[Any] = deque(maxlen=self.num_kept)
         loads = self._loads or [_Load(count=0)]
 
         def compare(load: _Load) -> Match:
@@ -541,7 +554,10 @@ class DataRecorder:
             live = _digest_last([batches[-1][1]] if is_loaded else [])
             return compare_batches(load.digests, live, [other.digests for other in loads if other is not load])
 
-        if best is not None:
+        if not (first or head):
+            batches.extend(islice(reloaded, num_first))
+            head = [batch for _, batch in batches]
+        if best is not None and not head:
             batches.extend(islice(reloaded, max(0, loads[0].first + loads[0].count - first)))
             if max(group.all_gather_int(compare(loads[0]) if batches else Match.UNKNOWN)) >= best:
                 return Resumed(iterator, [], Match.FAILED)
@@ -549,7 +565,7 @@ class DataRecorder:
         self._attempts.append(_digest_last([batch for _, batch in batches]))
         if method <= Method.SKIP and self._loads:
             self._attributes.find_offsets(self._start.values | self._values)
-        return Resumed(iterator, [batch for _, batch in batches], compare(loads[-1]))
+        return Resumed(iterator, [batch for _, batch in batches], compare(loads[-1]), head)
 
     def _prepare(self, method: Method, first: int, source: EpochSource) -> None:
         self._assignments.restore(self._loader, is_start=True)
@@ -591,12 +607,15 @@ class DataRecorder:
             tracker.set_index(first)
         return first - needs_first, iterator
 
-    def _load_first_batches(self, source: EpochSource) -> list[Any]:
+    def _load_first_batches(self, source: EpochSource, count: int = 0) -> list[Any]:
         passes = self._passes
         self._prepare(Method.READ, 0, source)
-        source.open()  # This sets the epoch. The dispatcher itself would communicate at its first batch.
+        iterator = source.open()
         stride, self._passes = self._passes[0].stride, passes
-        return list(islice(unwrap_loader(self._loader), stride))
+        if not count:  # Opening has set the epoch. The dispatcher itself would communicate at its first batch.
+            return list(islice(unwrap_loader(self._loader), stride))
+        self._restore_load(self._loads[0])
+        return list(islice(iterator, count))
 
     def _restore_load(self, load: _Load) -> None:
         self._attributes.restore(load.values)
