@@ -49,6 +49,18 @@ def run_variant(folder, variant, faults, *arguments, snapshot_steps, repeated_st
     return job
 
 
+@pytest.mark.parametrize("every_epochs", ["1", "2"])
+def test_reloaded_loader_is_built_as_before(tmp_path, every_epochs):
+    command, settings = (
+        ["python", SCRIPTS / "lightning_reloads.py", every_epochs],
+        {"framework": "lightning", "ranks": 1},
+    )
+    job = ScriptJob(tmp_path, command, env={"FAULTS": "0@18 0@23"}, snapshot_every_steps=4, **settings).run(failures=2)
+    assert job.restores == ["memory 16", "memory 20"]
+    assert job.digests == run_plain(tmp_path, command, **settings).digests
+    job.assert_all_restored(repeated_steps=[2, 3])
+
+
 def test_generated_run_name_resumes_and_is_named(tmp_path):
     command = ["python", SCRIPTS / "lightning_run_name.py"]
     settings = {"checkpoint": CheckpointConfig(every_steps=10), "recovers_from_memory": False}

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import copy
 import itertools
+import math
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
@@ -19,8 +20,10 @@ from typing import Any
 from disttrain_contract.stall import Phase
 from disttrain_runtime.recovery.data.passes import Method
 from disttrain_runtime.recovery.data.recorder import DataRecorder, EpochSource
+from disttrain_runtime.recovery.rank_state import capture_rng, restore_rng
 from disttrain_runtime.recovery.session import TrainingSession
-from disttrain_runtime.system.patching import Feature, Handler, Patch, Scope
+from disttrain_runtime.recovery.tracking.kinds import SCALAR_TYPES
+from disttrain_runtime.system.patching import Feature, Handler, Patch, Scope, override_value
 from disttrain_runtime.torch_compat.data import is_standard_class
 
 _FETCHER = Patch(
@@ -39,6 +42,28 @@ class EpochStart:
 
     is_new_loader: bool = False
     datamodule: dict[str, Any] = field(default_factory=dict)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Reload:
+    """The state with which `reload_dataloaders_every_n_epochs` has last called `train_dataloader`.
+
+    Attributes:
+        datamodule: The state of the data module.
+        scalars: The attributes that had changed since the first call, of the module and of the data module.
+    """
+
+    epoch: int
+    rng: bytes
+    datamodule: dict[str, Any]
+    scalars: list[dict[str, Any]]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ReloadedEpochStart(EpochStart):
+    """The same for a loader that is not the first. Stored pickles of `EpochStart` could not take another field."""
+
+    reload: Reload
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -67,6 +92,8 @@ class DataTracker:
         self._fetch = self._fetcher_type.__next__
         self._recorder = DataRecorder(session.checks)
         self._start = EpochStart()
+        self._reload: Reload | None = None
+        self._initial_scalars: list[dict[str, Any]] = []
         self._reloaded: list[Any] = []
         """The batches that `resume_epoch` has verified, and that the fetcher returns next."""
         self._is_starting_epoch = False
@@ -83,15 +110,58 @@ class DataTracker:
     def _intercept(self, hook: Callable[[Any], Any]) -> Handler:
         return lambda method, fetcher: hook(fetcher) if fetcher is self._loop._data_fetcher else method(fetcher)
 
+    def set_up(self, set_up: Callable[[], None], position: BatchPosition | None) -> None:
+        """Let Lightning build its loaders if that is due, on the way to a position as it had built them there."""
+        trainer, loop, earlier = self._trainer, self._loop, self._loop._combined_loader
+        self._initial_scalars = self._initial_scalars or self._read_scalars()
+        if position is not None:
+            reload = position.start.reload if isinstance(position.start, ReloadedEpochStart) else None
+            # A set-up hook that asks for the length of an epoch has got that of the first one.
+            if reload is None or reload is self._reload or trainer.current_epoch < reload.epoch:
+                set_up()
+            else:
+                self._repeat_reload(set_up, reload)
+        elif earlier is None or not trainer.reload_dataloaders_every_n_epochs:
+            set_up()
+        else:
+            pairs = zip(self._read_scalars(), self._initial_scalars, strict=True)
+            scalars = [dict(now.items() - initial.items()) for now, initial in pairs]
+            state = self._copy_datamodule()
+            reload = Reload(epoch=trainer.current_epoch, rng=capture_rng(), datamodule=state, scalars=scalars)
+            previous, self._reload = self._reload, reload  # Lightning creates an iterator along with the loader.
+            set_up()
+            if loop._combined_loader is earlier:
+                self._reload = previous
+
+    def _repeat_reload(self, set_up: Callable[[], None], reload: Reload) -> None:
+        self._reload = reload
+        self._load_datamodule(reload.datamodule)
+        for owner, scalars in zip(self._owners, reload.scalars, strict=True):
+            getattr(owner, "__dict__", {}).update(scalars)
+        restore_rng(reload.rng)
+        self._loop._last_train_dl_reload_epoch = -math.inf
+        epochs = self._loop.epoch_progress.current  # `current_epoch` is one of these, depending on the release.
+        with override_value(epochs, "processed", reload.epoch), override_value(epochs, "completed", reload.epoch):
+            set_up()
+
+    @property
+    def _owners(self) -> tuple[object, object]:
+        return self._trainer.lightning_module, self._trainer.datamodule
+
+    def _read_scalars(self) -> list[dict[str, Any]]:
+        tables = (getattr(owner, "__dict__", {}).items() for owner in self._owners)
+        return [{n: v for n, v in items if type(v) in SCALAR_TYPES and not _is_internal(n)} for items in tables]
+
+    def _copy_datamodule(self) -> dict[str, Any]:
+        datamodule = self._trainer.datamodule
+        return copy.deepcopy(datamodule.state_dict()) if datamodule is not None else {}
+
     def _create_iterator(self, fetcher: Any) -> Any:
         if self._is_resuming:  # Lightning needs one iterator to find the length.
             self._recorder.watch(self._loaders)
             return self._start_fetcher(fetcher) if fetcher.iterator is None else fetcher
-        datamodule = self._trainer.datamodule
-        self._start = EpochStart(
-            is_new_loader=not self._is_starting_epoch,
-            datamodule=copy.deepcopy(datamodule.state_dict()) if datamodule is not None else {},
-        )
+        create = EpochStart if self._reload is None else partial(ReloadedEpochStart, reload=self._reload)
+        self._start = create(is_new_loader=not self._is_starting_epoch, datamodule=self._copy_datamodule())
         self._recorder.start_epoch(self._loaders)
         self._start_fetcher(fetcher)
         return fetcher
@@ -175,8 +245,11 @@ class DataTracker:
 
     def load_datamodule(self, position: BatchPosition) -> None:
         """Give the data module the state that it had at the start of the epoch."""
-        if position.start.datamodule and self._trainer.datamodule is not None:
-            self._trainer.datamodule.load_state_dict(copy.deepcopy(position.start.datamodule))
+        self._load_datamodule(position.start.datamodule)
+
+    def _load_datamodule(self, state: dict[str, Any]) -> None:
+        if state and self._trainer.datamodule is not None:
+            self._trainer.datamodule.load_state_dict(copy.deepcopy(state))
 
     def _set_epoch(self, epoch: int) -> None:
         for loader in self._loaders:
@@ -185,3 +258,7 @@ class DataTracker:
     @property
     def _loaders(self) -> list[Any]:
         return list(self._loop._combined_loader.flattened)
+
+
+def _is_internal(name: str) -> bool:
+    return name.startswith("_") or name == "training"

@@ -258,9 +258,9 @@ class FitCall(SessionClient):
             )
             # Lightning's handler communicates at whatever point the signal arrives, which can hang.
             patches.enter_context(_SIGNALS.apply(_skip, owner=trainer._signal_connector))
+            patches.enter_context(_FIT_LOOP.apply(self._set_up_data, owner=trainer.fit_loop, name="setup_data"))
             if has_point:
                 _load_on_cpu(patches, trainer.strategy.checkpoint_io)
-                patches.enter_context(_FIT_LOOP.apply(self._set_up_data, owner=trainer.fit_loop, name="setup_data"))
                 patches.callback(self._undo_scaling)
                 steps: dict[str, Handler] = {
                     "_restore_modules_and_callbacks": self._restore_modules,
@@ -746,7 +746,7 @@ class FitCall(SessionClient):
         if self._point is not None or (isinstance(self._start, FromSnapshot) and not self._has_started):
             self._read_point()
         if self._scaled_batch is None:
-            set_up()
+            self._data.set_up(set_up, self._point and self._point.own.data)
         else:
             resize.set_up_scaled_data(set_up, self._trainer, self._scaled_batch, self._session.sizes)
 
