@@ -16,6 +16,8 @@ class StartKind(Enum):
     RESTORED = auto()
 
 
+has_stepped = False
+"""Whether the latest training call has made or restored a step. What has changed before that is set-up."""
 _listeners: list[Callable[[StartKind], object]] = []
 
 

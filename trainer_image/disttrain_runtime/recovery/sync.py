@@ -41,7 +41,7 @@ from disttrain_contract.stall import Phase
 from disttrain_runtime.checkpoint.manager import CheckpointManager
 from disttrain_runtime.distributed.group import Group
 from disttrain_runtime.errors import PeerStoppedError, TrainingStopped, WorkerError
-from disttrain_runtime.rank import script_files
+from disttrain_runtime.rank import script_files, training_start
 from disttrain_runtime.rank.runtime import RankRuntime
 from disttrain_runtime.recovery.check import Reviewer
 from disttrain_runtime.recovery.client import SaveReason, SaveRequest, SessionClient
@@ -187,6 +187,7 @@ class SyncPoints:
         """Start counting at the restored step. This does not communicate."""
         self.client = client
         self.step = self._synced_step = self._first_step = step
+        training_start.has_stepped = False
         for listener in CALL_LISTENERS:
             listener(self)
 
@@ -270,6 +271,7 @@ class SyncPoints:
         self.cancel_stop()
         if runtime.stop_requested:
             self.request_barrier()
+        training_start.has_stepped = True
         self._follow_script_saves()
         is_barrier_requested = self._barriers.advance()
         must_report = self._reports.advance()

@@ -16,6 +16,7 @@ import torch
 from torch.utils.data import DataLoader, Dataset, IterableDataset, WeightedRandomSampler
 
 from disttrain_runtime.errors import RecoveryError
+from disttrain_runtime.rank import training_start
 from disttrain_runtime.rank.checks import Check, RecoveryChecks
 from disttrain_runtime.recovery.data.attributes import LoadedStates
 from disttrain_runtime.recovery.data.digests import BatchDigests
@@ -168,6 +169,7 @@ def train_with_assignment(assign: Any, assigned_after: int, record: bytes = b"",
     rank.loader = DataLoader(Transformed(), 4, sampler=WeightedRandomSampler(torch.ones(24), 24))
     iterator: Iterator[Any] = iter(())
     torch.manual_seed(0)
+    training_start.has_stepped = False
     if record:
         rank.recorder.load(record)
         iterator = rank.recorder.resume(GROUP, rank.loader, EpochSource(partial(iter, rank.loader))).iterator
@@ -179,6 +181,7 @@ def train_with_assignment(assign: Any, assigned_after: int, record: bytes = b"",
             iterator = iter(rank.loader)
         with rank.recorder.record_load(iterator) as recorded:
             batches.append(next(recorded))
+        training_start.has_stepped = True
         if done + 1 == assigned_after:
             assign(rank.loader)
         records.append(rank.recorder.capture())
@@ -196,6 +199,15 @@ def test_assignments_survive_two_recoveries(kind: str, assigned_after: int, step
         rank.checks.add_not_restored.assert_not_called()
         assert len(rank.loader.dataset.first) == len(original.loader.dataset.first), "an alias sees the same changes"
         record = later[3]
+
+
+@pytest.mark.parametrize("is_training", [True, False])
+def test_new_loader_knows_what_training_has_assigned_to_its_dataset(monkeypatch: Any, is_training: bool) -> None:
+    monkeypatch.setattr(training_start, "has_stepped", is_training)
+    Rank(dataset := Transformed()).train(1)
+    dataset.is_negated = True
+    Rank(other := Transformed()).resume(Rank(dataset).train(1)[1][2])
+    assert other.is_negated == is_training
 
 
 def test_assigned_function_is_named() -> None:

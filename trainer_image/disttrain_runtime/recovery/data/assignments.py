@@ -13,6 +13,7 @@ from __future__ import annotations
 import copy
 import threading
 import weakref
+from collections.abc import MutableMapping
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from typing import Any, NamedTuple
@@ -21,7 +22,9 @@ import torch
 import xxhash
 from torch import nn
 from torch.utils.data import DataLoader, Sampler
+from torch.utils.weak import WeakIdKeyDictionary
 
+from disttrain_runtime.rank import training_start
 from disttrain_runtime.recovery.data.attributes import list_fixed_parts
 from disttrain_runtime.recovery.data.digests import digest_contents
 from disttrain_runtime.recovery.rank_state import from_bytes, join_parts, split_parts, to_bytes
@@ -64,6 +67,13 @@ class _Owner:
     counters: set[str] = field(default_factory=set)
     is_cache: bool = False
 
+    def copy(self) -> _Owner:
+        return replace(self, earlier=dict(self.earlier), recent=dict(self.recent))
+
+
+_last_seen: MutableMapping[Any, _Owner] = WeakIdKeyDictionary()
+"""The history of each object, for a script that creates a new loader over the same dataset in each epoch."""
+
 
 class Assignments:
     """The members that have changed outside of loading, in the objects that are reachable from one loader."""
@@ -77,10 +87,7 @@ class Assignments:
     def fork(self) -> Assignments:
         """Return a copy for a further pass over the loader, which may overlap with the current one."""
         other = copy.copy(self)
-        other._owners = {
-            path: replace(owner, earlier=dict(owner.earlier), recent=dict(owner.recent))
-            for path, owner in self._owners.items()
-        }
+        other._owners = {path: owner.copy() for path, owner in self._owners.items()}
         return other
 
     def scan(self, loader: object, *, has_loaded: bool = False) -> None:
@@ -93,8 +100,10 @@ class Assignments:
                     continue
                 seen = {name: _identify(member) for name, member in vars(value).items()}
                 if (owner := known.get(path)) is None or owner.reference() is not value:
-                    owner = _Owner(weakref.ref(value), seen)
+                    owner = _last_seen[value].copy() if value in _last_seen else _Owner(weakref.ref(value), seen)
                 for name in [name for name in seen if seen[name] != owner.seen.get(name)]:
+                    if not (has_loaded or training_start.has_stepped):
+                        continue  # Each process makes its own set-up, which an edit may change.
                     if not has_loaded:
                         is_replaced = name not in owner.seen or seen[name][0] != owner.seen[name][0]
                         owner.recent[name] = is_replaced or owner.recent.get(name, False)
@@ -102,7 +111,8 @@ class Assignments:
                         owner.counters.add(name)
                     else:
                         owner.is_cache = True
-                owner.seen, self._owners[path] = seen, owner
+                owner.seen = seen
+                self._owners[path] = _last_seen[value] = owner
 
     def start_epoch(self, loader: object) -> None:
         """Copy the members that have changed so far."""

@@ -28,6 +28,7 @@ from torch import Tensor, uint8
 from disttrain_contract.compat import IntEnum
 from disttrain_runtime.distributed.group import Group
 from disttrain_runtime.errors import RecoveryError
+from disttrain_runtime.rank import training_start
 from disttrain_runtime.rank.checks import Check, Deviation, RecoveryChecks
 from disttrain_runtime.recovery.data.assignments import Assignments
 from disttrain_runtime.recovery.data.attributes import LoaderAttributes, Values
@@ -667,6 +668,7 @@ class DataRecorder:
 
     def finish_resume(self) -> None:
         """Put back the attributes that have changed between the last load and `capture`."""
+        training_start.has_stepped = True
         if lost := self._assignments.restore(self._loader, is_start=False):
             self._checks.add_not_restored(f"what training has assigned to the loader's {summarize_names(lost)}")
         self._attributes.restore(self._values)
