@@ -81,7 +81,7 @@ class PinnedFile:
             return False
         self._device = device
         self._registered.add(self)
-        for segment in torch.frombuffer(mapping, dtype=torch.uint8).split(SEGMENT_BYTES):
+        for segment in torch.split(torch.frombuffer(mapping, dtype=torch.uint8), SEGMENT_BYTES):
             os.posix_fallocate(self._fd, mmap.PAGESIZE + self.nbytes, segment.nbytes)
             if code := self._call_cuda("cudaHostRegister", segment.data_ptr(), segment.nbytes, _PORTABLE):
                 self.distrust(f"CUDA has refused to register their memory (error {code})")

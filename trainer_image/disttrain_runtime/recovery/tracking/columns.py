@@ -17,7 +17,8 @@ from disttrain_runtime.recovery.tracking.kinds import SCALAR_TYPES
 _MAX_GROUPS = 64
 """Dicts with more different sets of keys than this are no records."""
 _NUMBERS = SCALAR_TYPES - {str}
-_GROUPS: dict[type, str] = {**dict.fromkeys(_NUMBERS, "number"), **{c: c.__name__ for c in (str, dict, list, tuple)}}
+_GROUPS: dict[object, str] = dict.fromkeys(_NUMBERS, "number")
+_GROUPS |= {cls: cls.__name__ for cls in (str, dict, list, tuple)}
 _RANDOM_TEXT = "a1" * 8
 """This is a credential only under a name that says so."""
 
@@ -154,4 +155,5 @@ class ColumnDecoder:
                 for key, column in zip(map(decode_other, keys), nodes, strict=True):
                     deque(map(dict.__setitem__, dicts, repeat(key), self.decode(column, decode_other)), maxlen=0)
                 return dicts
-        raise ValueError("the encoding has an unknown kind of column")
+            case _:
+                raise ValueError("the encoding has an unknown kind of column")

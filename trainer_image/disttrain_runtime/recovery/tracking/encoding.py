@@ -354,7 +354,8 @@ class Encoder:
 
     def _encode_columns(self, items: list[Any]) -> list[Any] | None:
         columns = self._columns.setdefault(self._name, ColumnEncoder())
-        known = [self._graph.paths, self._labels, self._live, *(each.numbers for each in self._columns.values())]
+        known: list[Mapping[int, object]] = [self._graph.paths, self._labels, self._live]
+        known += [each.numbers for each in self._columns.values()]
         return columns.encode(items, self._encode_without_contents, known)
 
     def _encode_without_contents(self, value: Any) -> Any:
