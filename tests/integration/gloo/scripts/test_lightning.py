@@ -61,12 +61,12 @@ def test_reloaded_loader_is_built_as_before(tmp_path, every_epochs):
     job.assert_all_restored(repeated_steps=[2, 3])
 
 
-def test_generated_run_name_resumes_and_is_named(tmp_path):
+def test_generated_run_name_resumes(tmp_path):
     command = ["python", SCRIPTS / "lightning_run_name.py"]
     settings = {"checkpoint": CheckpointConfig(every_steps=10), "recovers_from_memory": False}
     job = ScriptJob(tmp_path, command, framework="lightning", ranks=1, **settings).run(failures=1)
     assert job.restores == ["volume 20"]
-    assert "model.hparams.run_name" in str(job.recovery.unchecked)
+    assert not (job.recovery.unchecked or job.not_restored or job.recovery.difference)
 
 
 def test_three_ranks_recover_anywhere_in_an_epoch(tmp_path):

@@ -270,7 +270,8 @@ class FrameworkCheckpoints(CheckpointManager):
             return
         with fence.locked():
             for name, record in read_call_records(job_dir, self._hashes).items():
-                is_later = record.position > call.position and record.program == call.program
+                is_same_program = record.program_without_times == call.program_without_times
+                is_later = is_same_program and record.position > call.position
                 if name == self.call_name or (is_later and name not in (self._used or ())):
                     path = Volume(job_dir, name).checkpoints / CALL_RECORD
                     replace_file(path, encode_call(replace(record, is_abandoned=True)))
