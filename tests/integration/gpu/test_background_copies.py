@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import re
-import subprocess
 
 import pytest
 
@@ -17,6 +16,7 @@ from support.harness.local_run import (
     build_environment,
     reference_digests,
 )
+from support.harness.warm_python import run_python
 
 pytestmark = [pytest.mark.torch, pytest.mark.more]
 real_only = pytest.mark.skipif(not USES_REAL_GPUS, reason="the simulated GPU has no graphs and no speed")
@@ -25,9 +25,7 @@ real_only = pytest.mark.skipif(not USES_REAL_GPUS, reason="the simulated GPU has
 def run_check(case, folder):
     command = [WORKER_PYTHON, PROGRAMS / "background_copies.py", case]
     env = build_environment(build_gpu_environment(1))
-    return subprocess.run(
-        command, env=env, cwd=folder, check=True, timeout=300, stdout=subprocess.PIPE, text=True
-    ).stdout
+    return run_python(command, env=env, cwd=folder, timeout=300).stdout
 
 
 @pytest.mark.parametrize(

@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-import subprocess
-
 import pytest
 
 from support.gpu.jobs import DEVICE_TYPE, PROGRAMS, build_gpu_environment
 from support.harness.local_run import WORKER_PYTHON, build_environment
+from support.harness.warm_python import run_python
 
 pytestmark = [pytest.mark.torch, pytest.mark.more, pytest.mark.timeout(400)]
 
@@ -16,4 +15,4 @@ pytestmark = [pytest.mark.torch, pytest.mark.more, pytest.mark.timeout(400)]
 def test_delay_is_attributed(device, tmp_path):
     env = build_environment({} if device == "cpu" else build_gpu_environment())
     launcher = [WORKER_PYTHON, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node=2"]
-    subprocess.run([*launcher, PROGRAMS / "step_parts.py", device], env=env, cwd=tmp_path, check=True, timeout=360)
+    run_python([*launcher, PROGRAMS / "step_parts.py", device], env=env, cwd=tmp_path, timeout=360)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import subprocess
 import sys
 from collections import Counter
 from collections.abc import Sequence
@@ -13,6 +12,7 @@ from typing import Any
 from disttrain_runtime.recovery.sync import FIRST_REVIEWS
 from support.gpu.simulator import build_simulator_environment
 from support.harness.local_run import LocalRun, build_environment
+from support.harness.warm_python import run_python
 
 PROGRAM = Path(__file__).parent / "programs" / "device_waits.py"
 
@@ -37,9 +37,7 @@ def find_added_waits(
     if loop == "task":
         return ours
     torchrun = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node=2"]
-    subprocess.run(
-        [*torchrun, *program], env=build_environment(gpus), cwd=folder, stdout=subprocess.DEVNULL, check=True
-    )
+    run_python([*torchrun, *program], env=build_environment(gpus), cwd=folder, scripts=[PROGRAM], timeout=600)
     return [
         ([a - b for a, b in zip(waits, plain, strict=True)], snapshots)
         for (waits, snapshots), (plain, _) in zip(ours, _read_waits(folder), strict=True)

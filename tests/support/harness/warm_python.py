@@ -1,4 +1,4 @@
-"""Starts the CLI of a local job, or torchrun, from a `warm_server`, so that the jobs of a session share their imports.
+"""Starts local jobs, torchrun and single scripts from a `warm_server`, so that those of a session share their imports.
 
 The import of torch and a framework would otherwise be two thirds of a job's CPU time. A test of the imports themselves,
 or of the memory of a job, has the marker `cold_start`. TEST_COLD_START=1 has that effect on all tests.
@@ -88,7 +88,7 @@ def start_python(
     scripts: Iterable[Path] = (),
     pods: int = 1,
 ) -> WarmProcess | subprocess.Popen[bytes]:
-    """Start `python -m MODULE`, as a fork if that is possible.
+    """Start `python -m MODULE` or `python SCRIPT`, as a fork if that is possible.
 
     Args:
         argv: The command.

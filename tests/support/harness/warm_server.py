@@ -90,7 +90,7 @@ def _name_program(argv: Sequence[str]) -> str | None:
             return module
         case ["-I", "-S", script, *_] if script.endswith("/local/shim.py"):
             return _SHIM
-        case ["-u", script, *_] if script.endswith(".py"):
+        case ["-u", script, *_] | [script, *_] if script.endswith(".py"):
             return _RANK
     return None
 
@@ -223,12 +223,13 @@ def _run_shim(argv: Sequence[str], spares: _Spares) -> NoReturn:
 
 
 def _run_rank(argv: Sequence[str]) -> None:
-    """Run a script of torchrun, with new seeds and with the rank that Lightning reads when it is imported."""
+    """Run a script, with new seeds and with the rank that Lightning reads when it is imported."""
     from disttrain_runtime.agent.forkserver.preload import Preloaded, adopt_in_rank
 
     adopt_in_rank(Preloaded())
-    sys.path[0], sys.argv = str(Path(argv[2]).resolve().parent), argv[2:]
-    runpy.run_path(argv[2], run_name="__main__")
+    sys.argv = list(argv[2:] if argv[1] == "-u" else argv[1:])
+    sys.path[0] = str(Path(sys.argv[0]).resolve().parent)
+    runpy.run_path(sys.argv[0], run_name="__main__")
 
 
 def serve(control: socket.socket, imports: str) -> NoReturn:
