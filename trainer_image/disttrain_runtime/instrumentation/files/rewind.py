@@ -31,7 +31,7 @@ def _get_archive() -> Path:
 
 def list_versions() -> dict[str, Path]:
     """Return the last version of each file, by its path."""
-    found = {}
+    found: dict[str, Path] = {}
     for folder in (_get_archive() / _EMPTIED, _get_archive() / _REMOVED):
         for parent, _, names in os.walk(folder):
             files = (Path(parent, name) for name in names if not name.startswith(".disttrain-"))

@@ -48,7 +48,7 @@ class SliceRandomness:
         self._generator = torch.default_generator
         self._shared_seeds: dict[int, int] = {}
         """For this rank's seed in each recent region, the shared seed that follows the region."""
-        self._switch = torch.compiler.disable(self._switch_eagerly)
+        self._switch = torch.compiler.disable(self._switch_eagerly)  # type: ignore[no-untyped-call]
 
     def follow_pairs(self, model: nn.Module, styles: Mapping[str, str], mesh: DeviceMesh) -> None:
         """Treat the code between a column layer and the next sharded layer as a region, given the layers by name."""
