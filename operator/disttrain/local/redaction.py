@@ -28,6 +28,7 @@ def redact_spec(obj: Mapping[str, Any], job: Mapping[str, Any]) -> dict[str, Any
                 return [visit(item, key) for item in value]
             case str():
                 return redact_text(value)
-        return value
+            case _:
+                return value
 
     return {**obj, "spec": visit(obj["spec"], "spec")} if "spec" in obj else dict(obj)
