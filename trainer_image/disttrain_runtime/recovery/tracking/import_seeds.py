@@ -9,6 +9,7 @@ neither repeats nor skips it.
 
 from __future__ import annotations
 
+import atexit
 import dis
 import random
 import sys
@@ -103,6 +104,7 @@ def _acquire_tool() -> int | None:
         with suppress(ValueError):
             _monitoring.use_tool_id(tool, "disttrain")
             _monitoring.register_callback(tool, _monitoring.events.INSTRUCTION, _on_instruction)
+            atexit.register(_monitoring.set_events, tool, 0)  # Destructors run after this module has been cleared.
             return tool
     return None
 
