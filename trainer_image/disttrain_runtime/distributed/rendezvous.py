@@ -71,7 +71,7 @@ def _explain_unusable_gpus() -> str:
         return f"{CPU_BUILD}. Use a build with CUDA"
     reason = "CUDA reports no device"
     try:
-        torch.cuda.init()
+        torch.cuda.init()  # type: ignore[no-untyped-call]
     except Exception as error:
         reason = str(error).partition("\n")[0]
     return explain_cuda_start(reason, torch.version.cuda)
