@@ -91,7 +91,7 @@ class TaskMonitor:
         if limit := self._strategy.begin(self._runtime.config, step):
             self.total_steps, self._early_termination = limit.step, limit.ending
         # Up to 0.7.0, all slices had the same masks, and the state of a task had no record of its settings.
-        if step and self._strategy.plan.draws_in_slices and not self._session.restored_hyperparameters:
+        if step and self._strategy.plan.draws_in_slices and not self._session.origins.saved.hyperparameters:
             self._session.report_edit("the separate dropout masks of the tensor-parallel ranks")
         self._runtime.heartbeat.enter(Phase.STATE_TRANSFER)
         group = self._session.group
