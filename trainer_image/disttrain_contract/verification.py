@@ -121,7 +121,7 @@ class RankRecord:
     @property
     def outcome(self) -> StepOutcome:
         losses, rates = tuple(map(float, self.losses)), tuple(map(float, self.rates))
-        samples = map(_decode_sample, (self.gradient_sample, self.weight_sample))
+        samples = _decode_sample(self.gradient_sample), _decode_sample(self.weight_sample)
         return StepOutcome(self.step, losses, rates, self.precision, self.num_later_losses, *samples)
 
     def encode(self) -> bytes:

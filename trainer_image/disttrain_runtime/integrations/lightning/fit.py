@@ -746,7 +746,7 @@ class FitCall(SessionClient):
         if self._point is not None or (isinstance(self._start, FromSnapshot) and not self._has_started):
             self._read_point()
         if self._scaled_batch is None:
-            self._data.set_up(set_up, self._point and self._point.own.data)
+            self._data.set_up(set_up, None if self._point is None else self._point.own.data)
         else:
             resize.set_up_scaled_data(set_up, self._trainer, self._scaled_batch, self._session.sizes)
 

@@ -132,7 +132,8 @@ class Assignments:
 
     def load(self, saved: list[Any] | None) -> None:
         """Take over the result of `capture`, or forget all values."""
-        self._at_start, self._latest = ({key: Member(*each[key]) for key in each} for each in saved or ({}, {}))
+        saved = saved or [{}, {}]
+        self._at_start, self._latest = ({key: Member(*each[key]) for key in each} for each in saved)
 
     def _read(self, *, is_recent: bool) -> dict[str, Member]:
         members = {}

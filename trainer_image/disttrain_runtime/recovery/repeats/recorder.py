@@ -60,7 +60,8 @@ class _UnreadStep:
 
     @property
     def is_complete(self) -> bool:
-        return all(each.is_complete for each in (self.copy, self.gradients.copy, self.weights.copy, *self.batches))
+        copies = self.copy, self.gradients.copy, self.weights.copy
+        return all(each.is_complete for each in copies) and all(each.is_complete for each in self.batches)
 
     def read(self) -> StepOutcome:
         copies = iter(self.copy.read())
