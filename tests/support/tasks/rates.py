@@ -20,4 +20,6 @@ def _report(event: TaskEvent) -> None:
 
 
 def build(rate: float = 0.01) -> Task:
-    return replace(basic.build(steps=8), optimizer=partial(torch.optim.AdamW, lr=rate), schedule=None, on_step=_report)
+    return replace(
+        basic.build(steps=8, norm=False), optimizer=partial(torch.optim.AdamW, lr=rate), schedule=None, on_step=_report
+    )

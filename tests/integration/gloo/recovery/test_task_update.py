@@ -13,6 +13,7 @@ from disttrain_contract import env
 from disttrain_contract.env import CheckpointConfig, RunConfig
 from disttrain_contract.failures import FailureClass
 from disttrain_contract.messages import RecoveryReport
+from disttrain_contract.strategy import Parallelism, StrategyConfig
 from support.cases import more
 from support.harness.gloo_ranks import Ranks
 
@@ -53,3 +54,14 @@ def test_new_job_continues_only_the_same_code(
         assert failure.failure_class is FailureClass.RUN_CHANGED and "the edit of mounted.py" in failure.message
     else:
         assert codes == [0] and ranks.reports.restores[-1].step == 3
+
+
+@pytest.mark.more
+def test_unchanged_task_with_sliced_dropout_repeats_its_steps(tmp_path: Path) -> None:
+    run = RunConfig(entrypoint="support.tasks.rates:build", strategy=StrategyConfig(parallelism=Parallelism(tensor=2)))
+    with Ranks(tmp_path, run, 2, job_dir=tmp_path / "job", supervised=True, snapshot_steps=4) as ranks:
+        ranks.wait_for_failure(0)
+        ranks.restart(2)
+        assert ranks.wait_for_exit() == [0, 0]
+    report = ranks.reports.of(RecoveryReport)[-1]
+    assert report.step == 4 and not (report.unchecked or report.not_restored or report.difference)
