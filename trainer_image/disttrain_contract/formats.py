@@ -14,7 +14,12 @@ from typing import Any
 from disttrain_contract.decode import parse_object
 
 RECORD_FORMAT = 2
-"""Increase it when the last release would misread a record, and convert the earlier formats in that record's reader."""
+"""The latest format of any record.
+
+If the last release would misread a record, increase this, write that record in the new format, and convert the earlier
+ones in its reader. All other records keep their format, because a pod of that release may still share the storage. It
+would take a fence that it cannot read for an unclaimed one.
+"""
 _KEY = "format"
 
 
@@ -22,9 +27,9 @@ class LaterFormatError(ValueError):
     """A later release has written the record."""
 
 
-def encode_versioned(fields: Mapping[str, Any], indent: int | None = None) -> bytes:
-    """Return the fields of a record as JSON, with the current format."""
-    return json.dumps({_KEY: RECORD_FORMAT, **fields}, indent=indent).encode()
+def encode_versioned(fields: Mapping[str, Any], indent: int | None = None, *, version: int = 1) -> bytes:
+    """Return the fields of a record as JSON, given the format in which that kind of record has last changed."""
+    return json.dumps({_KEY: version, **fields}, indent=indent).encode()
 
 
 def parse_versioned(data: str | bytes) -> dict[str, Any]:

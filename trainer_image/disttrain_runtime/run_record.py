@@ -97,7 +97,7 @@ def _describe_strategy(strategy: StrategyConfig) -> str:
 
 def encode_record(record: RunRecord) -> bytes:
     """Return the contents of `run.json`."""
-    return encode_versioned(asdict(_conceal(record, record.job_uid)), indent=1) + b"\n"
+    return encode_versioned(asdict(_conceal(record, record.job_uid)), indent=1, version=2) + b"\n"
 
 
 def _conceal(record: RunRecord, job_uid: str) -> RunRecord:

@@ -516,7 +516,7 @@ def normalize_identity(identity: CallIdentity) -> CallIdentity:
 
 def encode_call(record: CallRecord) -> bytes:
     """Return the contents of call.json, in which all hashes are keyed."""
-    return encode_versioned(seal_hashes(asdict(record), record.job_uid), indent=1) + b"\n"
+    return encode_versioned(seal_hashes(asdict(record), record.job_uid), indent=1, version=2) + b"\n"
 
 
 def remove_credentials(record: CallRecord) -> CallRecord:

@@ -44,7 +44,7 @@ class LedgerState:
 
     def encode(self) -> bytes:
         """Serialize to JSON, for the file and for the other ranks."""
-        return encode_versioned({**asdict(self), "nonce": self.nonce.hex()})
+        return encode_versioned({**asdict(self), "nonce": self.nonce.hex()}, version=2)
 
     @classmethod
     def decode(cls, data: bytes) -> LedgerState:
