@@ -23,7 +23,7 @@ def describe_place(device: torch.device) -> Place:
     if device.type != "cuda" or device.index is None:
         return device.type != "cpu"
     distance = device.index - _get_own_index()
-    return distance % torch.cuda.device_count() + 1 if distance else True
+    return distance % max(1, torch.cuda.device_count()) + 1 if distance else True
 
 
 def find_device(place: Place) -> torch.device:
@@ -34,4 +34,7 @@ def find_device(place: Place) -> torch.device:
 
 
 def _get_own_index() -> int:
-    return torch.cuda.current_device() if _own_index is None else _own_index
+    if _own_index is not None:
+        return _own_index
+    # A script may name a GPU in a process that cannot use one, such as a forked data loader worker.
+    return torch.cuda.current_device() if torch.cuda.is_initialized() else 0  # type: ignore[no-untyped-call]

@@ -273,6 +273,36 @@ def test_older_state_undoes_changed_attributes():
     assert state.compute_checksums() == {} and run.optimizer.count == 0 and not hasattr(run.optimizer, "total")
 
 
+@pytest.mark.parametrize("is_in_place", [False, True])
+def test_tensor_from_which_the_set_up_has_made_the_state_changes_only_as_in_training(is_in_place):
+    def momentum(_, parameter, state):
+        state["moment"] = (Tensor.add_ if is_in_place else Tensor.add)(state["moment"], parameter.grad)
+        return state["moment"]
+
+    def set_up():
+        run = Run(lambda model: Toy(model, momentum))
+        first = {parameter: torch.zeros_like(parameter) for parameter in run.model.parameters()}
+        run.optimizer.state.update({parameter: {"moment": moment} for parameter, moment in first.items()})
+        return run, run.track(), list(first.values())
+
+    run, state, first = set_up()
+    run.train(0, 2)
+    for _ in range(2):
+        saved = send_through_buffer(state.state_dict())
+        _, other_state, other_first = set_up()
+        other_state.load_state_dict(saved)
+        assert other_state.compute_checksums() == state.compute_checksums()
+        torch.testing.assert_close(other_first, first, rtol=0, atol=0)
+        state = other_state
+
+
+def test_name_of_a_gpu_needs_no_gpu():
+    run = Run(make_adamw)
+    state = run.track()
+    run.optimizer.param_groups[0]["device"] = torch.device("cuda", 1)
+    assert state.find_problems() == []
+
+
 def test_replaced_state_is_freed():
     run = Run(make_adamw)
     state = run.track()

@@ -3,7 +3,8 @@
 These methods cast dtypes, omit attributes, and raise for some sharded optimizers. Here an optimizer is a list of
 pieces: each item of its `state`, each value in its groups, and whatever else training has changed in it. An object that
 existed before training is loaded in place, because other objects may refer to it. So is state that the set-up has
-created, because a CUDA graph may have its addresses.
+created, because a CUDA graph may have its addresses, unless training has replaced it. The script may still use those
+tensors, with their first values.
 """
 
 from __future__ import annotations
@@ -12,6 +13,7 @@ import json
 import operator
 import re
 import sys
+import weakref
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
@@ -97,6 +99,11 @@ class OptimizerState:
         parameters = [] if roots.is_opaque else _list_parameters(self._outer)
         self._external = {id(parameter): parameter for parameter in parameters if id(parameter) not in known}
         """The parameters whose state the tracker carries for each rank."""
+        self._first_storages: dict[str, list[weakref.ref[torch.UntypedStorage]]] = {}
+        """The memory of each item of the state that the set-up has created."""
+        with suppress(Exception):  # An optimizer can run any code when it is read, and training must go on.
+            live = self._read_state_memory().items()
+            self._first_storages = {name: [weakref.ref(t.untyped_storage()) for t in each] for name, each in live}
 
     # Naming objects
 
@@ -348,7 +355,19 @@ class OptimizerState:
             "shared": {path: paths[id(table)] for path, table in self._tables.items() if paths[id(table)] != path},
             "pieces": json.dumps(rows),
             "tensors": tensors,
+            "replaced": json.dumps(self._list_replaced(pieces, groups)),
         }
+
+    def _list_replaced(self, pieces: Sequence[_Piece], groups: Sequence[Sequence[Tensor]]) -> list[int]:
+        """Return the indices of the items of the state that have left the memory which the set-up gave them."""
+        if not self._first_storages:
+            return []
+        return [
+            index
+            for index, (piece, group) in enumerate(zip(pieces, groups, strict=True))
+            if (first := self._first_storages.get(piece.name))
+            and not have_same_items([storage() for storage in first], [each.untyped_storage() for each in group])
+        ]
 
     def _encode_state(
         self, encoder: ExactEncoder, pieces: Sequence[_Piece], first_index: int
@@ -407,6 +426,8 @@ class OptimizerState:
         name = "the groups"
         try:
             storages = self._match_storages(rows, state["tensors"])
+            for index in json.loads(state.get("replaced", "[]")):  # 0.7.0 has not recorded them.
+                storages.pop(index, None)
             self._prepare_tables([piece for piece, _, _ in rows], state["shared"])
             saved_names = {piece.name for piece, _, _ in rows}
             for name in [piece.name for piece in self._list_changed() if piece.name not in saved_names]:
@@ -428,19 +449,23 @@ class OptimizerState:
     ) -> dict[int, list[Tensor]]:
         """Return the live memory for each saved item of the state, or nothing if any live item has another form."""
         indices = {piece.name: index for index, (piece, _, _) in enumerate(rows) if piece.section == _STATE}
-        encoder = ExactEncoder(self._graph, self._modules)
+        try:
+            memory = self._read_state_memory()
+        except EncodingError:
+            return {}
         storages = {}
-        for piece in self._list_state():
-            try:
-                live = _encode(encoder, piece.name, piece).tensors
-            except EncodingError:
-                return {}
-            index = indices.get(piece.name, -1)
+        for name, live in memory.items():
+            index = indices.get(name, -1)
             if [each.nbytes for each in live] != [each.nbytes for each in tensors.get(index, ())]:
                 return {}
             if all(each.untyped_storage().resizable() for each in live):  # Other memory may be a mapped file.
                 storages[index] = live
         return storages
+
+    def _read_state_memory(self) -> dict[str, list[Tensor]]:
+        """Return the bytes of each item of the state, as its encoding lists them. Raises EncodingError."""
+        encoder = ExactEncoder(self._graph, self._modules)
+        return {piece.name: _encode(encoder, piece.name, piece).tensors for piece in self._list_state()}
 
     def _prepare_tables(self, pieces: Sequence[_Piece], shared: Mapping[str, str]) -> None:
         """Give the optimizers the saved groups and keys, and free their state."""
