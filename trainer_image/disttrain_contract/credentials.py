@@ -8,6 +8,7 @@ time in proportion to the length of the text. `redact_text` is the filter for wh
 from __future__ import annotations
 
 import re
+import string
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from functools import lru_cache
 
@@ -55,7 +56,7 @@ _SETTING = re.compile(
 _PLACEHOLDER = re.compile(r"^[$<{%]|\*\*\*|xxxx|your|example|changeme|placeholder|^pass(?:word)?$", re.IGNORECASE)
 
 # The forms above match only as much of a credential as it takes to recognize it. These match all of it.
-_WHOLE_PRIVATE_KEY = re.compile(r"-----BEGIN [A-Z ]{0,20}PRIVATE KEY[\s\S]*?(?:-----END [A-Z ]{0,40}-----|\Z)")
+_WHOLE_PRIVATE_KEY = re.compile(_TOKENS["a private key"] + r"[\s\S]*?(?:-----END [A-Z ]{0,40}-----|\Z)")
 _WHOLE_TOKEN = re.compile(_TOKEN.pattern + r"[\w+=-]*", re.ASCII)
 _WHOLE_SIGNATURE = re.compile(_SIGNED_URL.pattern + r"[\w%+/.=-]*")
 _AUTHORIZATION_IN_TEXT = re.compile(r"\b(Bearer|Basic) (?=\S{0,200}[\d=])[\w+/=.~-]{16,}", re.ASCII)
@@ -65,16 +66,17 @@ _NAMED_VALUE = re.compile(
     r"""[^\s"'$<{%-][^\s"',;&)]{0,2000}))""",
     re.ASCII,
 )
-# Every log passes through the filter, and these plain searches spare most of it the two slowest patterns.
+# Every log passes through the filter, and these plain searches spare most of it the slowest patterns.
 _TOKEN_HINTS = (
     "hf_", "api_org_", "ghp_", "gho_", "ghu_", "ghs_", "ghr_", "github_pat_", "glpat-", "gldt-", "glrt-", "wandb_v1_",
-    "xox", "hooks.slack", "AIza", "ya29.", "GOCSPX-", "dapi", "pypi-", "sk-", "sk_", "nvapi-", "npm_", "dckr_pat_",
-    "Key=", "AKIA", "ASIA", "eyJ",
+    "xox", "hooks.slack", "AIza", "ya29.", "GOCSPX-", "dapi", "pypi-", "sk-", "sk_live_", "gsk_", "nvapi-", "npm_",
+    "dckr_pat_", "Key=", "AKIA", "ASIA", "eyJ",
 )  # fmt: skip
 _NAME_HINTS = (
     "authorization", "cookie", "passw", "passphrase", "pw", "secret", "credential", "sas", "jwt", "bearer", "key",
     "token=", "token ", "token:", "token'", 'token"',
 )  # fmt: skip
+_NAME_CHARACTERS = string.ascii_lowercase + string.digits + "_-"
 _SHORT_SECRET_NAME = re.compile(r"(?:^|_)(?:pw|pwd)$")
 _SECRET_VARIABLE = re.compile(r"(?:^|_)(?:token|key|pass|pat|auth)$")
 _WORD = re.compile(r"[a-z]{1,8}")
@@ -96,14 +98,19 @@ def redact_text(text: str, name: str = "", secrets: Collection[str] = ()) -> str
     if text in secrets or _is_named_secret(name, text):
         return REDACTED
     for secret in secrets:
-        if secret in text and not _WORD.fullmatch(secret):
+        if secret not in text or _WORD.fullmatch(secret):
+            continue
+        if secret.isdigit():  # Any loss may have these digits.
+            text = re.sub(rf"(?<![\w.]){secret}(?!\w|\.\d)", REDACTED, text)
+        else:
             text = text.replace(secret, REDACTED)
     if _AUTHORIZATION.fullmatch(text):
         return REDACTED
     text = _WHOLE_PRIVATE_KEY.sub(REDACTED, text)
     if any(hint in text for hint in _TOKEN_HINTS):
         text = _WHOLE_TOKEN.sub(REDACTED, text)
-    text = _AUTHORIZATION_IN_TEXT.sub(rf"\1 {REDACTED}", text)
+    if "Bearer " in text or "Basic " in text:
+        text = _AUTHORIZATION_IN_TEXT.sub(rf"\1 {REDACTED}", text)
     text = _WHOLE_SIGNATURE.sub(lambda match: f"{match[0].partition('=')[0]}={REDACTED}", text)
     text = _URL_PASSWORD.sub(_redact_url_password, text)
     parts, end = [], 0
@@ -141,6 +148,11 @@ def list_secret_values(environment: Mapping[str, str]) -> list[str]:
     return _select_secrets(secrets)
 
 
+def is_common_value(secret: str) -> bool:
+    """Return whether a secret is a short word or a number, which an unrelated setting may have as its value too."""
+    return secret.isdigit() or _WORD.fullmatch(secret) is not None
+
+
 def _select_secrets(values: Collection[str]) -> list[str]:
     # PWD is a directory, and other names stand for the file of a key or refer to a variable.
     secrets = (value for value in values if len(value) >= _MIN_VARIABLE_LENGTH and value[0] not in "/$")
@@ -154,8 +166,14 @@ def _name_argument(previous: str, word: str) -> str:
 
 def _find_named_secrets(text: str) -> Iterator[tuple[int, str]]:
     """Yield the position and the text of each value that follows the name of a credential."""
-    lowered = text.lower()
-    for match in _NAMED_VALUE.finditer(text) if any(hint in lowered for hint in _NAME_HINTS) else ():
+    lowered = text.encode("ascii", "replace").decode().lower()  # This keeps the position of each character.
+    starts = set()
+    for hint in _NAME_HINTS:
+        position = -1
+        while (position := lowered.find(hint, position + 1)) >= 0:
+            before = lowered[max(position - 64, 0) : position]
+            starts.add(position - len(before) + len(before.rstrip(_NAME_CHARACTERS)))
+    for match in filter(None, (_NAMED_VALUE.match(text, start) for start in sorted(starts))):
         value = match[2][1:-1] if match[2][0] in "\"'" else match[2]
         if not value.startswith("$") and _is_named_secret(match[1].lstrip("-"), value):
             yield match.start(2) + (value != match[2]), value

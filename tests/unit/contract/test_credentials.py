@@ -89,7 +89,7 @@ def test_ordinary_file(text):
     assert find_credential_in_file(text) is None
 
 
-@pytest.mark.parametrize("piece", ["a", "eyJ", "://a:", "a=", "a:a.", "sk-", " ", "--a ", "a='"])
+@pytest.mark.parametrize("piece", ["a", "eyJ", "://a:", "a=", "a:a.", "sk-", " ", "--a ", "a='", "key", "key="])
 def test_long_text_ends(piece):
     text = piece * (200_000 // len(piece))
     assert find_credential(text, text) is find_credential_in_file(text) is None
@@ -127,6 +127,7 @@ def test_only_the_credential_is_redacted(template):
         "--api-key $KEY",
         "wrong password: try again",
         "https://a:1/b@c",
+        "the file lacks -----BEGIN PRIVATE KEY-----\nstep 1\n",
     ],
 )
 def test_ordinary_text_is_not_redacted(text):
@@ -138,3 +139,8 @@ def test_values_of_secret_variables_are_redacted_under_any_name():
     environment |= {"PWD": "/work/run", "EOS_TOKEN": "<|end|>", "SECRET": "1", "MODE": "training"}
     text = f"summer2024 {RANDOM} winter2025 /work/run <|end|> 1 training"
     assert redact_text(text, "", list_secret_values(environment)) == f"{REDACTED} " * 3 + "/work/run <|end|> 1 training"
+
+
+def test_numeric_secret_is_not_found_inside_other_numbers():
+    text = "loss 0.123456 123456.5 n01234567 pin {}."
+    assert redact_text(text.format(123456), "", ["123456"]) == text.format(REDACTED)

@@ -10,6 +10,7 @@ import copy
 import json
 import logging
 import os
+import re
 import sys
 from collections.abc import Mapping
 from contextlib import suppress
@@ -23,6 +24,7 @@ from disttrain_contract import env
 from disttrain_contract.credentials import (
     REDACTED,
     find_credential,
+    is_common_value,
     list_secret_arguments,
     list_secret_values,
     redact_text,
@@ -37,6 +39,8 @@ _MAX_LENGTH = 16384
 _MAX_VALUES = 20_000
 _MAX_ITEMS = 1024
 """Settings may include a vocabulary or a dataset, and every snapshot searches them again."""
+_LOGIN_NAME = re.compile(r"pass|pin|key|token|auth|login", re.IGNORECASE)
+_SPECIAL_TOKEN = re.compile(r"<[^<>]+>|\[[A-Z_]+\]")
 
 
 def list_secrets() -> tuple[str, ...]:
@@ -54,9 +58,12 @@ def _list_secrets(variables: tuple[tuple[str, str], ...], arguments: tuple[str, 
     return tuple(sorted(secrets, key=lambda secret: (-len(secret), secret)))
 
 
-def redact_message(text: str) -> str:
-    """Return a message, a traceback or lines of a log without their credentials."""
-    return redact_text(text, "", list_secrets())
+def redact_message(text: str, secrets: tuple[str, ...] | None = None) -> str:
+    """Return a message, a traceback or lines of a log without their credentials.
+
+    A frequent caller passes its result of `list_secrets`, which takes longer than filtering a line.
+    """
+    return redact_text(text, "", list_secrets() if secrets is None else secrets)
 
 
 def redact_report(report: _T) -> _T:
@@ -125,17 +132,18 @@ class _SettingsFilter:
             if all(new is old for new, old in zip(items, value, strict=False)):
                 return value
             return getattr(value, "_make", type(value))([*items, *value[_MAX_ITEMS:]])
-        if isinstance(value, dict):
-            changes = self._list_changes(value, depth)
-            if changes:
-                value = copy.copy(value)
-                dict.update(value, changes)
+        # A function is pickled by its name, and a module of torch is no setting. An EasyDict has each value twice.
+        attributes = {} if callable(value) else self._list_changes(getattr(value, "__dict__", {}), depth)
+        entries = self._list_changes(value, depth) if isinstance(value, dict) else {}
+        if not (attributes or entries) or (copied := copy.copy(value)) is value:
             return value
-        if callable(value) or not (changes := self._list_changes(getattr(value, "__dict__", {}), depth)):
-            return value  # A function is pickled by its name, and a module of torch is no setting.
-        value = copy.copy(value)
-        vars(value).update(changes)
-        return value
+        if attributes:
+            if vars(copied) is vars(value):  # `__setstate__` has given the copy the script's own dictionary.
+                object.__setattr__(copied, "__dict__", dict(vars(value)))
+            vars(copied).update(attributes)
+        if entries:
+            dict.update(copied, entries)
+        return copied
 
     def _list_changes(self, members: Mapping[Any, Any], depth: int) -> dict[Any, Any]:
         pairs = list(islice(members.items(), _MAX_ITEMS))
@@ -167,7 +175,10 @@ def _report_omission(name: str) -> None:
 
 @lru_cache(maxsize=4096)
 def _redact_value(text: str, name: str, secrets: tuple[str, ...]) -> str:
-    redacted = redact_text(text, name, secrets)
+    if not _LOGIN_NAME.search(name):  # A model needs its `rope_type`, even if a password is "default" too.
+        secrets = tuple(secret for secret in secrets if not is_common_value(secret))
+    is_special_token = name.endswith("_token") and _SPECIAL_TOKEN.fullmatch(text)
+    redacted = redact_text(text, "" if is_special_token else name, secrets)
     # Prose such as a prompt or a chat template may only mention a password, and a changed one changes the model.
     is_certain = redacted == REDACTED or find_credential(text) or any(secret in text for secret in secrets)
     return redacted if is_certain or " " not in text else text

@@ -8,6 +8,7 @@ import pickle
 import sys
 from argparse import Namespace
 from collections import OrderedDict
+from types import SimpleNamespace
 from typing import NamedTuple
 
 import pytest
@@ -46,6 +47,35 @@ def test_ordinary_settings_are_the_same_object() -> None:
     assert redact_settings(settings) is settings
     data = json.dumps({"eos_token": "</s>"}).encode()
     assert redact_config_file("tokenizer_config.json", data) is data
+
+
+def test_configuration_keeps_words_numbers_and_special_tokens(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("CACHE_PASSWORD", "123456")
+    config = {"rope_type": "default", "labels": ["n01234567", "123456"], "speaker_id_token": "<|id|>"}
+    assert redact_config_file("config.json", data := json.dumps(config).encode()) is data
+    assert redact_settings({"db_pass": "123456", "login": ["default"]}) == {"db_pass": None, "login": [None]}
+
+
+def test_object_whose_copy_shares_its_attributes_is_unchanged() -> None:
+    class Client(Namespace):
+        def __setstate__(self, state: dict[str, object]) -> None:
+            self.__dict__ = state
+
+    class Singleton(Namespace):
+        def __copy__(self) -> Singleton:
+            return self
+
+    client, singleton = Client(api_key="key"), Singleton(api_key="key")
+    assert redact_settings([client, singleton])[0].api_key is None
+    assert redact_settings(SimpleNamespace(api_key="key")).api_key is None
+    assert client.api_key == singleton.api_key == "key"
+
+
+def test_dictionary_loses_the_credentials_in_its_attributes() -> None:
+    settings = OrderedDict(api_key="spring2027")
+    vars(settings).update(settings)  # As in EasyDict.
+    assert b"spring2027" not in pickle.dumps(redact_settings(settings))
+    assert vars(settings) == settings == {"api_key": "spring2027"}
 
 
 def test_message_loses_the_values_of_variables_and_options() -> None:
