@@ -23,7 +23,7 @@ from disttrain_contract.log_lines import add_rank
 from disttrain_contract.messages import Failure
 from disttrain_contract.paths import agent_log_file, log_file, stacks_file
 from disttrain_runtime.agent.launching.launch import RankSpec
-from disttrain_runtime.system.redaction import redact_message
+from disttrain_runtime.system.redaction import list_secrets, redact_message
 
 logger = logging.getLogger(__name__)
 
@@ -219,6 +219,7 @@ class PodOutput:
         self._directory = job_directory
         self._worker = worker
         self._log_format = log_format
+        self._secrets = list_secrets()
         self._stdout = QueuedWriter("stdout", write_stdout, on_drained)
         self._files = VolumeLogFiles()
         self._agent_files = VolumeLogFiles()
@@ -229,8 +230,6 @@ class PodOutput:
 
     def _write_to_volume(self, path: str, data: bytes) -> None:
         """Write to a log file. This runs on the writer's thread, because `is_refused` reads a volume that may hang."""
-        # Under torchrun, a token that the script prints would reach no file.
-        data = redact_message(data.decode(errors="surrogateescape")).encode(errors="surrogateescape")
         if path == self._agent_path:  # It also says why a job was refused.
             self._agent_files.write(path, data)
             return
@@ -273,7 +272,11 @@ class PodOutput:
         self._stdout.put("", b"\n".join(shown) + b"\n")
         if self._volume is not None and self._directory is not None and not self._volume.is_full:
             path = log_file(self._directory, self.incarnation, spec.rank)
-            self._volume.put(str(path), add_timestamps(lines, time.time_ns()))
+            # Under torchrun, a token that the script prints would reach no file. On the writer's thread, the filter
+            # would fall behind in a burst, and the full queue would drop lines.
+            text = redact_message(b"\n".join(lines).decode(errors="surrogateescape"), self._secrets)
+            stored = text.encode(errors="surrogateescape").split(b"\n")
+            self._volume.put(str(path), add_timestamps(stored, time.time_ns()))
 
     def write_stacks(self, text: str) -> None:
         """Write a stack dump to the log and to a file next to the ranks' logs."""
@@ -281,7 +284,7 @@ class PodOutput:
             logger.info("%s", line)
         if self._volume is not None and self._directory is not None and not self._volume.is_full:
             file = str(stacks_file(self._directory, self.incarnation, self._worker))
-            self._volume.put(file, text.encode(errors="replace"))
+            self._volume.put(file, redact_message(text, self._secrets).encode(errors="replace"))
 
     def drain(self, timeout: float) -> None:
         """Wait until everything is written, for at most `timeout` seconds per destination. Call this once, at exit."""

@@ -10,6 +10,7 @@ import threading
 import time
 import tracemalloc
 from pathlib import Path, PurePosixPath
+from unittest.mock import Mock
 
 import pytest
 
@@ -60,6 +61,29 @@ def test_blocked_write_does_not_block_caller() -> None:
     assert not writer.drain(0.01) and time.monotonic() - start_time < 5
     unblock.set()
     assert drained.wait(10) and writer.drain(10) and not writer.is_full
+
+
+def test_slow_filter_drops_no_lines(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Only the volume may fill the queue. The filter gets no time on the writer's thread until the burst has ended."""
+    has_ended, written = threading.Event(), threading.Semaphore(0)
+
+    def redact(text: str, *_: object) -> str:
+        if threading.current_thread() is not threading.main_thread():
+            has_ended.wait(10)
+        return text.replace("secret", "hidden")
+
+    monkeypatch.setattr(output, "redact_message", redact)
+    monkeypatch.setattr(output, "write_stdout", lambda key, data: None)
+    monkeypatch.setattr(output, "MAX_BACKLOG_BYTES", 100)
+    stored: list[bytes] = []
+    monkeypatch.setattr(VolumeLogFiles, "write", lambda self, path, data: (stored.append(data), written.release()))
+    pod = output.PodOutput(PurePosixPath(tmp_path), 0, lambda: None)
+    for _ in range(10):
+        pod.write_rank_lines(Mock(rank=0), [b"secret \xff"])
+        written.acquire(timeout=0.5)
+    has_ended.set()
+    pod.drain(10)
+    assert [line.partition(b" ")[2] for line in stored] == [b"hidden \xff\n"] * 10
 
 
 def test_appends_and_creates_directories(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
