@@ -1,5 +1,6 @@
 """Repeats steps and set-ups in forked processes, which end as abruptly as a killed rank."""
 
+import base64
 import fcntl
 import json
 import multiprocessing
@@ -26,6 +27,7 @@ from disttrain_runtime.instrumentation.set_up import record
 from disttrain_runtime.rank import training_start
 from support.scripts import file_habits
 from support.scripts.file_habits import append_row, create_folders, read_tree, replace_best
+from support.tokens import HUGGING_FACE
 
 pytestmark = pytest.mark.torch
 
@@ -457,6 +459,17 @@ def test_removed_file_that_training_updates_returns_to_the_restored_step(job):
     for start, stop in ((0, 5), (3, 8), (6, 9)):
         assert not job.run(save, start, stop, lambda out: (shutil.rmtree(out), out.mkdir()))
     job.assert_undisturbed(save, 9)
+
+
+def test_state_has_no_copy_of_a_renewed_token(job):
+    def renew(out, step):
+        (out / "login.json").read_text()
+        (out / "login.json").write_text(json.dumps({"token": HUGGING_FACE, "step": step}))
+
+    assert not job.run(renew, 0, 3, lambda out: (out / "login.json").write_text("{}"))
+    assert base64.b64encode((job.out / "login.json").read_bytes()).decode() not in job.seen.states[3]
+    assert not job.run(renew, 3, 6, lambda out: (out / "login.json").write_text("{}"))
+    job.assert_undisturbed(lambda out, step: [(out / "login.json").touch(), renew(out, step)], 6)
 
 
 def test_large_save_that_its_step_copies_is_no_loss(job):

@@ -14,10 +14,12 @@ import base64
 import os
 from collections.abc import Collection, Iterable
 from contextlib import suppress
+from functools import lru_cache
 from pathlib import Path
 
 import xxhash
 
+from disttrain_contract.credentials import find_credential_in_file
 from disttrain_runtime.instrumentation.files import journal, rewind
 from disttrain_runtime.instrumentation.files.backups import SMALL_BYTES, locate_replaced
 from disttrain_runtime.instrumentation.files.history import MAX_PATHS
@@ -87,9 +89,15 @@ class SetUpFiles:
                 found[path] = version, None
                 with suppress(OSError):
                     if (size := Path(path).stat().st_size) <= room:
-                        found[path] = version, base64.b64encode(Path(path).read_bytes()).decode()
+                        found[path] = version, _encode_contents(Path(path).read_bytes())
                         room -= size
         return found
+
+
+@lru_cache(maxsize=_MAX_FILES)  # Most snapshots find the same contents again.
+def _encode_contents(contents: bytes) -> str | None:
+    """Return None for a file with a credential, such as a renewed token, which must not reach a checkpoint."""
+    return None if find_credential_in_file(contents.decode("latin-1")) else base64.b64encode(contents).decode()
 
 
 def _read_digest(path: str) -> str | None:
