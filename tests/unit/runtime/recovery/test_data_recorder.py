@@ -210,6 +210,36 @@ def test_new_loader_knows_what_training_has_assigned_to_its_dataset(monkeypatch:
     assert other.is_negated == is_training
 
 
+class OpenShard(Dataset[float]):
+    """The first load changes nothing, because the constructor has opened its shard. A shard is too large to copy."""
+
+    def __init__(self) -> None:
+        self.open(0)
+
+    def open(self, number: int) -> None:
+        self.number, self.rows = number, torch.arange(12.0).add(12 * number).expand(400_000, 12)
+
+    def __len__(self) -> int:
+        return 24
+
+    def __getitem__(self, index: int) -> float:
+        if index // 12 != self.number:
+            self.open(index // 12)
+        return float(self.rows[0, index % 12])
+
+
+def test_shard_that_a_later_load_opens_is_no_assignment(monkeypatch: Any) -> None:
+    monkeypatch.setattr(training_start, "has_stepped", True)
+    batches, records = Rank(OpenShard()).train(2)
+    torch.testing.assert_close((rank := Rank(OpenShard())).resume(records[6]), batches[7:])
+    rank.checks.add_not_restored.assert_not_called()
+    # In this process, only the loads of a recovery open a shard.
+    (rank := Rank(OpenShard())).resume(records[5], methods=[Method.READ])
+    record = rank.train(1)[1][0]
+    (rank := Rank(OpenShard())).resume(record)
+    rank.checks.add_not_restored.assert_not_called()
+
+
 def test_assigned_function_is_named() -> None:
     records = train_with_assignment(lambda loader: setattr(loader.dataset, "transforms", [lambda x: x]), 6)[2]
     lost = train_with_assignment(None, 0, records[9], 10)[0].checks.add_not_restored

@@ -1,7 +1,7 @@
 """`Assignments` carries what training gives to the objects of a loader, such as other transforms or sampling weights.
 
 An object is left alone if loading itself changes it, because its members are then a cache or a position. That is
-observed in the first load of each epoch. Streams are always left alone.
+observed in full in the first load of each epoch, and for replaced members in every load. Streams are always left alone.
 
 An epoch depends on two versions: the sampler and the workers read the members when the epoch starts, and a dataset
 without workers reads them for each batch. `DataRecorder` therefore puts back the former before it opens the loader,
@@ -16,6 +16,7 @@ import weakref
 from collections.abc import MutableMapping
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
+from itertools import zip_longest
 from typing import Any, NamedTuple
 
 import torch
@@ -70,6 +71,18 @@ class _Owner:
     def copy(self) -> _Owner:
         return replace(self, earlier=dict(self.earlier), recent=dict(self.recent))
 
+    @property
+    def attributes(self) -> dict[str, Any]:
+        """The members, unless the object is gone or is left alone."""
+        return {} if self.is_cache else getattr(self.reference(), "__dict__", {})
+
+    def note_loaded(self, name: str, value: object) -> None:
+        """Note that loading has changed a member."""
+        if type(value) in _NUMBERS:
+            self.counters.add(name)
+        else:
+            self.is_cache = True
+
 
 _last_seen: MutableMapping[Any, _Owner] = WeakIdKeyDictionary()
 """The history of each object, for a script that creates a new loader over the same dataset in each epoch."""
@@ -83,6 +96,7 @@ class Assignments:
         self._has_persistent_workers = False
         self._at_start: dict[str, Member] = {}
         self._latest: dict[str, Member] = {}
+        self._before_load: list[tuple[_Owner, list[int]]] = []
 
     def fork(self) -> Assignments:
         """Return a copy for a further pass over the loader, which may overlap with the current one."""
@@ -104,15 +118,30 @@ class Assignments:
                 for name in [name for name in seen if seen[name] != owner.seen.get(name)]:
                     if not (has_loaded or training_start.has_stepped):
                         continue  # Each process makes its own set-up, which an edit may change.
-                    if not has_loaded:
+                    if has_loaded:
+                        owner.note_loaded(name, vars(value)[name])
+                    else:
                         is_replaced = name not in owner.seen or seen[name][0] != owner.seen[name][0]
                         owner.recent[name] = is_replaced or owner.recent.get(name, False)
-                    elif type(vars(value)[name]) in _NUMBERS:
-                        owner.counters.add(name)
-                    else:
-                        owner.is_cache = True
                 owner.seen = seen
                 self._owners[path] = _last_seen[value] = owner
+
+    def begin_load(self) -> None:
+        """Prepare for `end_load`. Unlike `scan`, both are cheap enough for every batch."""
+        # Beside a thread that loads ahead, training may assign at the same time.
+        owners = self._owners.values() if threading.current_thread() is threading.main_thread() else ()
+        self._before_load = [(owner, list(map(id, owner.attributes.values()))) for owner in owners]
+
+    def end_load(self) -> None:
+        """Note the members that have been replaced since `begin_load`, such as the shard in memory."""
+        for owner, before in self._before_load:
+            if list(map(id, (attributes := owner.attributes).values())) == before:
+                continue
+            for (name, value), earlier in zip_longest(list(attributes.items()), before[: len(attributes)]):
+                is_new = id(value) != earlier and name not in owner.counters
+                if is_new and _identify(value) != owner.seen.get(name):
+                    owner.note_loaded(name, value)
+        self._before_load = []
 
     def start_epoch(self, loader: object) -> None:
         """Copy the members that have changed so far."""
@@ -138,7 +167,7 @@ class Assignments:
     def _read(self, *, is_recent: bool) -> dict[str, Member]:
         members = {}
         for path, owner in self._owners.items():
-            attributes = {} if owner.is_cache else getattr(owner.reference(), "__dict__", {})
+            attributes = owner.attributes
             names = ((owner.earlier | owner.recent).keys() & attributes.keys()) - owner.counters
             # `LoaderAttributes` restores the numbers of an object whose other members stay.
             if all(type(attributes[name]) in _NUMBERS for name in names):
@@ -182,7 +211,8 @@ def _identify(value: Any) -> tuple[int, object]:
     if kind is Kind.TENSOR:
         return id(value), value.is_inference() or get_version(value)
     if kind is Kind.ARRAY and value.nbytes <= _MAX_BYTES and not value.dtype.hasobject:
-        return id(value), xxhash.xxh3_64_intdigest(value.tobytes())
+        is_buffer = value.flags.c_contiguous and value.dtype.kind in "biuf"
+        return id(value), xxhash.xxh3_64_intdigest(value if is_buffer else value.tobytes())
     if kind is Kind.CONTAINER and _is_short(value, _MAX_WATCHED_NUMBERS):
         return id(value), hash(tuple(map(id, list_values(value))))
     return id(value), kind is Kind.CONTAINER and len(value)

@@ -309,6 +309,7 @@ class DataRecorder:
                 tracker.set_index(self.batches)
         self._record_states(self.batches)
         self._next = _Load(self.batches, capture_rng(), self._attributes.capture())
+        self._assignments.begin_load()
 
     def _begin_states(self, first: int) -> None:
         """Prepare to take the states of a pass that starts at a batch."""
@@ -332,6 +333,7 @@ class DataRecorder:
         self._add_load(_digest_new(batch), 1)
 
     def _add_load(self, digests: BatchDigests, count: int) -> None:
+        self._assignments.end_load()
         if not self._loads:  # Some objects are created with the first batch.
             self._attributes.find(self._loader)
             self._assignments.scan(self._loader, has_loaded=True)
@@ -632,10 +634,12 @@ class DataRecorder:
                 self._record_states(index)
             if index in loads:
                 self._restore_load(loads[index])
+            self._assignments.begin_load()
             try:
                 batch = next(iterator)
             except StopIteration:
                 return
+            self._assignments.end_load()
             source.on_batch()
             if index == first:
                 self._assignments.scan(self._loader, has_loaded=True)
