@@ -39,6 +39,8 @@ NOT_REASONS = {
     "Retry", "Tolerate", "Pod", "Program", "Transient", "Confirmed", "Left", "Suspected", "Withdrawn",
     # The rows of the table of evidence, and a state of the preflight check.
     "CutLink", "Deadlock", "HungRank", "LostPods", "Mismatch", "Overdue", "Requested",
+    # What a start does with a stored state.
+    "BeginAgain", "Continue", "Refuse", "TakeSettings",
     # Words in the status of claims and pods.
     "Bound", "Mi", "StorageClass", "ContainerCannotRun", "OOMKilled", "StartError",
     # Reasons in the status of Kueue's Workloads.

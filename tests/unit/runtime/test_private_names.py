@@ -15,7 +15,7 @@ OTHER_NAMES = {
     "Python": "_abc_ _asdict _collections_abc _current_frames _exit _fields _getframe _initializing _io _replace "
     "_run_exitfuncs _run_module_as_main _run_module_code _shutdown _frozen_importlib _gcd_import _load_unlocked "
     "_is_gil_enabled _normal_accessor _ctypes _queue _socket _thread _csv _iglob _iterate_directories "
-    "_rmtree_safe_fd _select_from _user_requested_quit _SimpleCData _type_ _length_",
+    "_rmtree_safe_fd _select_from _user_requested_quit _SimpleCData _type_ _length_ _make",
     "accelerate": "_models _optimizers _original_forward _shared_state",
     "Lightning": "_AcceleratorConnector _Connector _atomic_save _average_model _data_source "
     "_defer_save_until_validation _early_exit _forward_cache _get_next_version _get_rank _hparams _iterator "
@@ -28,9 +28,10 @@ OTHER_NAMES = {
     "datasets": "_indices _starting_state_dict _state_dict",
     "DeepSpeed, h5py and Opacus": "_load_checkpoint _hl _current_grad_sample _generate_noise",
     "tensorboardX and Weights & Biases": "_closed _event_queue _worker _is_finished",
+    "OmegaConf": "_get_root",
     "Keras and TRL": "_eval_epoch_iterator _last_loaded_step",
     "the runtime": "_can_communicate _save_script_checkpoint",
-    "suffixes": "_CACHE _CACHE_DIR _CACHE_HOME _epoch _like _per_second _preparation_time _runtime",
+    "suffixes": "_CACHE _CACHE_DIR _CACHE_HOME _epoch _like _per_second _preparation_time _runtime _token",
 }
 """What is not torch's, and is optional or cannot be reached from a trainer before it runs."""
 

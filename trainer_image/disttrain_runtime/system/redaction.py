@@ -32,7 +32,7 @@ from disttrain_contract.credentials import (
 
 logger = logging.getLogger(__name__)
 
-_T = TypeVar("_T")
+ReportT = TypeVar("ReportT")
 
 _MAX_DEPTH = 8
 _MAX_LENGTH = 16384
@@ -66,7 +66,7 @@ def redact_message(text: str, secrets: tuple[str, ...] | None = None) -> str:
     return redact_text(text, "", list_secrets() if secrets is None else secrets)
 
 
-def redact_report(report: _T) -> _T:
+def redact_report(report: ReportT) -> ReportT:
     """Return a message of the contract without the credentials in its prose. Names, paths and digests stay."""
     secrets = list_secrets()
 
@@ -79,7 +79,7 @@ def redact_report(report: _T) -> _T:
             return replace(value, **{f.name: visit(getattr(value, f.name), f.name) for f in fields(value)})
         return value
 
-    redacted: _T = visit(report, "")
+    redacted: ReportT = visit(report, "")
     return redacted
 
 

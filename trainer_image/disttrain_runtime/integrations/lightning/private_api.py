@@ -13,6 +13,7 @@ _TRAINER: Requirements = {
     "_run_sanity_check": "",
     "_checkpoint_connector": None,
     "_checkpoint_connector._ckpt_path": None,
+    "_checkpoint_connector._loaded_checkpoint": None,
     "_checkpoint_connector._restore_modules_and_callbacks": "checkpoint_path",
     "_checkpoint_connector.dump_checkpoint": "weights_only",
     "_checkpoint_connector.restore": "checkpoint_path",
