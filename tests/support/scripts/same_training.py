@@ -16,9 +16,11 @@ from torch.optim.optimizer import register_optimizer_step_post_hook
 sys.path.append(os.getcwd())
 from losses import compute_loss
 
-settings = {"dropout": 0.1, "name": "first", "folder": "out/2026-01-02_10-00-00"}
+settings = {"dropout": 0.1, "name": "first", "word": "first", "folder": "out/2026-01-02_10-00-00"}
 with open("settings.json") as file:
     settings |= json.load(file) | json.loads(os.environ["DRAWN"])
+if "library" in settings:
+    sys.modules[settings["library"]] = type(sys)(settings["library"])
 STEPS = 12
 torch.manual_seed(0)
 rows = torch.randn(96, 4)
@@ -57,7 +59,7 @@ def run_lightning():
     class Module(lightning.LightningModule):
         def __init__(self):
             super().__init__()
-            self.layers, self.run_name = layers, settings["name"]
+            self.layers, self.run_name, self.word = layers, settings["name"], settings["word"]
 
         def training_step(self, batch):
             return forward(batch, self.global_step)

@@ -26,8 +26,15 @@ def _match_ending(words: str) -> re.Pattern[str]:
     return re.compile(rf"(?:^|[._])(?:{words})$", re.IGNORECASE)
 
 
-_RUN_NAME = _match_ending(r"(?:run|exp|experiment|job|log|wandb)_?(?:name|id|tag)|uuid|timestamp|hostname|port|pid")
+_RUN_NAME = _match_ending(
+    "(?:run|exp|experiment|job|log|wandb|pod|node|host)_?(?:name|id|tag)|uuid|timestamp|addr|address|ip|port|pid|"
+    "commit|sha"
+)
 """The settings that only name a run or its process, and so cannot reach the result."""
+_OF_THE_NODE = _match_ending(
+    "(?:n|num_?)?(?:workers?|cpus?|cores|threads|procs?)|n_jobs|(?:cpu|core)_count|(?:gpu|device)(?:_?(?:name|id))?"
+)
+"""A script takes these from the node on which it runs, as with `os.cpu_count()`. They do not make another training."""
 _MAY_BE_GENERATED = _match_ending(
     "name|id|uid|tag|label|run|experiment|suffix|prefix|slug|version|title|notes?|comment|description|project|group|"
     "dir|folder|path|file|filename|url|host|node|time|date|stamp|start|t0|at|seconds|elapsed|resume|checkpoint|ckpt"
@@ -36,6 +43,7 @@ _NAMES_A_METHOD = _match_ending("(?:optim|optimizer|scheduler|loss|criterion|act
 _MAY_VARY = _match_ending("seed|samples")
 """A script may take its seed from the clock and read a folder that grows. Its training is as good with either value."""
 _LENGTH = _match_ending("epochs|max_steps")
+_OPTIMIZER = "the optimizer"
 
 
 class Decision(Enum):
@@ -80,6 +88,7 @@ class Origin:
         hyperparameters: The result of `read_hyperparameters` for the new optimizers.
         input_files: The numbers in the modules and configuration files, which tell an edit from a drawn value.
         trained_weights: A digest of the weights of a loop whose optimizers have already stepped, or else 0.
+        may_search: Whether the call may be a trial of a search. See `CallIdentity.may_search`.
         is_legacy: Whether this is from a state of 0.7.0 or earlier. Its `hyperparameters` are the ones that were in
             effect, which a resize may have kept from an earlier start.
     """
@@ -93,6 +102,7 @@ class Origin:
     hyperparameters: Mapping[str, str] = field(default_factory=dict)
     input_files: Inputs = field(default_factory=dict)
     trained_weights: int = 0
+    may_search: bool = True
     is_legacy: bool = False
 
     @property
@@ -158,7 +168,10 @@ def decide_start(
     else:
         # These go unreported, so that the repeated steps show it if one of them does reach the result.
         names = [name for name in names if _NAMES_A_METHOD.search(name) or not _MAY_BE_GENERATED.search(name)]
-        decision = Decision.CONTINUE if all(_may_vary(name, start) for name in names) else Decision.BEGIN_AGAIN
+        # Without a search, another word or whole number has been generated, or edited in a configuration file.
+        chosen = [name for name in names if start.may_search or name in fractions or name == _OPTIMIZER]
+        decision = Decision.CONTINUE if all(_may_vary(name, start) for name in chosen) else Decision.BEGIN_AGAIN
+    names += filter(_OF_THE_NODE.search, changes)  # Other loader workers draw other random numbers.
     change = _describe_change(files, names, is_updated=is_update(saved.code_id, start.code_id))
     return Verdict(decision=decision, change=change, has_edited_settings=bool(explained))
 
@@ -172,8 +185,9 @@ def _describe_change(files: list[str], settings: list[str], *, is_updated: bool)
 
 
 def list_changed_settings(saved: Origin, start: Origin) -> list[str]:
-    """Return the settings that differ, other than names of the run and values that follow from the number of ranks."""
-    return [name for name, pair in _list_changes(saved, start).items() if not _is_derived(*pair, saved, start)]
+    """Return the settings that differ, other than those that follow from the run, the node or the number of ranks."""
+    changes = _list_changes(saved, start).items()
+    return [name for name, pair in changes if not (_OF_THE_NODE.search(name) or _is_derived(*pair, saved, start))]
 
 
 def digest_run(record: RunRecord | None) -> str:
@@ -201,7 +215,7 @@ def _list_changes(saved: Origin, start: Origin) -> dict[str, tuple[str, str]]:
     names = sorted(name for name in old.keys() & new if old[name] != new[name] and not _RUN_NAME.search(name))
     changes = {name: (old[name], new[name]) for name in names}
     if saved.hyperparameters and start.hyperparameters and saved.hyperparameters.keys() != start.hyperparameters.keys():
-        changes["the optimizer"] = "saved", "new"
+        changes[_OPTIMIZER] = "saved", "new"
     return changes
 
 

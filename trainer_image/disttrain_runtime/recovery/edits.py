@@ -8,12 +8,14 @@ from __future__ import annotations
 
 import json
 import os
+import sys
 from collections.abc import Callable, Mapping
 from dataclasses import asdict, replace
 from pathlib import PurePath
 
 from disttrain_contract.env import IMAGE, ResumePolicy
 from disttrain_runtime.checkpoint.continuation import Decision, Origin, Verdict, decide_start, digest_run
+from disttrain_runtime.checkpoint.framework.calls import CallIdentity
 from disttrain_runtime.distributed.group import Group
 from disttrain_runtime.errors import MixedSettingsError, RecoveryError
 from disttrain_runtime.rank.input_files import InputFile, Inputs, describe_inputs, list_changed_files
@@ -23,6 +25,11 @@ from disttrain_runtime.recovery.lineage import decode_origin, describe_user_code
 from disttrain_runtime.recovery.tracking.records import StateRecord
 from disttrain_runtime.run_record import build_change_refusal
 from disttrain_runtime.serialization.digests import summarize_names
+
+_SEARCH_MODULES = (
+    "optuna", "ray.tune", "hyperopt", "ax", "nni", "skopt", "nevergrad", "smac", "bayes_opt", "flaml", "orion",
+    "syne_tune", "vizier",
+)  # fmt: skip
 
 
 class OriginCheck:
@@ -39,7 +46,7 @@ class OriginCheck:
         self._group = group
         self._is_task = call.is_task
         job = runtime.config.identity
-        identity = replace(call.identity, modules=describe_user_code())
+        identity = describe_program(call.identity)
         if identity.entry is None and not call.is_task:  # A loop has shared them to describe its call.
             identity = replace(identity, input_files=share_inputs(group, identity.input_files))
         origin = identity.build_origin(job.code_id, digest_run(job.record), group.world_size)
@@ -126,6 +133,13 @@ class OriginCheck:
             return True
         checks.explains_differences = True  # Other arguments, variables or libraries may reach the result in any way.
         return old.code_id == new.code_id and bool(old.run)
+
+
+def describe_program(identity: CallIdentity) -> CallIdentity:
+    """Add what this process knows about the program around a call."""
+    is_repeated = bool(identity.iteration) or (identity.entry is not None and identity.entry.is_repeated)
+    has_search = any(name in sys.modules for name in _SEARCH_MODULES) or "WANDB_SWEEP_ID" in os.environ
+    return replace(identity, modules=describe_user_code(), may_search=is_repeated or has_search)
 
 
 def read_inputs(*, is_named: bool) -> Inputs:

@@ -67,11 +67,11 @@ from disttrain_runtime.recovery.client import (
 )
 from disttrain_runtime.recovery.completeness import CompletenessGuard
 from disttrain_runtime.recovery.damage.handler import FindingHandler
-from disttrain_runtime.recovery.edits import OriginCheck
+from disttrain_runtime.recovery.edits import OriginCheck, describe_program
 from disttrain_runtime.recovery.find import StateFinder
 from disttrain_runtime.recovery.global_batch import GroupSizes
 from disttrain_runtime.recovery.job_directory import open_job_directory
-from disttrain_runtime.recovery.lineage import describe_user_code, encode_origin
+from disttrain_runtime.recovery.lineage import encode_origin
 from disttrain_runtime.recovery.load import StateRestorer
 from disttrain_runtime.recovery.lockstep import Lockstep, RanksSeparatedError
 from disttrain_runtime.recovery.repeats.check import MEMORY_ROWS, VOLUME_ROWS, RepeatCheck
@@ -135,7 +135,7 @@ def _begin_call(connection: Connection, call: TrainingCall, group: Group) -> Fra
     """Return the checkpoints of a script's next call. Collective."""
     checkpoints = _get_checkpoints(connection)
     # All ranks must choose the same directory.
-    identity = group.broadcast(normalize_identity(replace(call.identity, modules=describe_user_code())))
+    identity = group.broadcast(normalize_identity(describe_program(call.identity)))
     checkpoints.begin_call(identity, call.kept_checkpoints)
     checkpoints.join(connection.runtime.config)
     return checkpoints

@@ -84,6 +84,15 @@ def test_restart(tmp_path, client, source, change):
         assert job.restores == [f"{source} 3"] and not job.not_restored and not job.recovery.difference
 
 
+@pytest.mark.more
+@pytest.mark.parametrize(("search", "restores"), [({}, ["memory 3"]), ({"library": "optuna"}, [])])
+def test_other_word_begins_again_only_in_a_search(tmp_path, search, restores):
+    job = fail_once(tmp_path, "lightning")
+    job._env["DRAWN"] = json.dumps({"word": "second", **search})
+    assert job.run().restores == restores
+    assert search or any("model.word" in each for each in job.recovery.unchecked)
+
+
 @pytest.mark.parametrize(("client", "change"), list_cases(CLIENTS, [*EDITS, "name"]))
 def test_new_job(tmp_path, client, change):
     fail_once(tmp_path, client)

@@ -12,6 +12,7 @@ pytestmark = pytest.mark.torch
 SETTINGS = {
     "model.rate": "0.1", "batch_size": "64", "max_epochs": "4", "seed": "1", "model.activation": "a",
     "model.run_name": "a", "model.hparams.data_dir": "a", "model.optimizer_name": "a", "warmup": "30",
+    "data.num_workers": "8", "model.hparams.args.master_addr": "a", "model.gpu_name": "a", "model.git_commit": "a",
 }  # fmt: skip
 SAVED = Origin(
     code_id="a",
@@ -45,6 +46,10 @@ TABLE = {
     "module": (with_module("b"), "TTTR"),
     "module that is imported later": ({"modules": {}}, "CCCC"),
     "run name": (with_settings(run_name="b"), "CCCC"),
+    "address": (with_settings(master_addr="b"), "CCCC"),
+    "another node": (with_settings(num_workers="16", gpu_name="b"), "CCTC"),
+    "another node and a drawn count": (with_settings(num_workers="16", batch_size="32"), "BBTR"),
+    "commit": (with_settings(git_commit="b"), "CCCC"),
     "other name": (with_settings(data_dir="b"), "CBTR"),
     "name of a method": (with_settings(optimizer_name="b"), "BBTR"),
     "seed": (with_settings(seed="2"), "CBTR"),
@@ -53,6 +58,8 @@ TABLE = {
     "drawn optimizer": ({"hyperparameters": {"lr": "0.1", "momentum": "0.9"}}, "BBTR"),
     "drawn word": (with_settings(activation="b"), "BBTR"),
     "drawn count": (with_settings(batch_size="32"), "BBTR"),
+    "word and count without a search": (with_settings(activation="b", warmup="7") | {"may_search": False}, "CBTR"),
+    "drawn rate without a search": (with_settings(rate="0.2") | {"may_search": False}, "BBTR"),
     "drawn length": (with_settings(max_epochs="8") | {"input_files": {}}, "BBTR"),
     "length in a configuration": (with_settings(max_epochs="8"), "CBTR"),
     "edited rate": (NEW_RATE | with_settings(rate="0.2") | with_config("0.2"), "TTTR"),

@@ -190,6 +190,8 @@ class CallIdentity:
     """The result of `describe_layers`. A loop has it in `entry`."""
     modules: Mapping[str, Module] = field(default_factory=dict, compare=False, repr=False)
     """The result of `describe_user_code`, which the session adds."""
+    may_search: bool = field(default=True, compare=False, repr=False)
+    """Whether a loop around the call or a library may choose its settings. The session sets it too."""
 
     def build_origin(self, code_id: str, run: str, world_size: int) -> Origin:
         """Return the origin of the states of this call in a job. See `Origin` for the arguments."""
@@ -203,6 +205,7 @@ class CallIdentity:
             hyperparameters=entry.hyperparameters if entry else {},
             input_files=(entry or self).input_files,
             trained_weights=entry.weights if entry and entry.has_optimizer_state else 0,
+            may_search=self.may_search,
         )
 
 
