@@ -17,7 +17,7 @@ from pathlib import Path
 
 import torch
 from torch import nn
-from torch.utils.data import DataLoader, DistributedSampler, IterableDataset
+from torch.utils.data import DataLoader, Dataset, DistributedSampler, IterableDataset
 
 parser = argparse.ArgumentParser()
 parser.add_argument("framework", choices=["trainer", "lightning"])
@@ -40,6 +40,7 @@ parser.add_argument("--moving-buffer", action="store_true", help="Move a buffer 
 parser.add_argument("--teacher", action="store_true", help="Move a copy of Lightning's model in each batch.")
 parser.add_argument("--own-rate", action="store_true", help="Warm up for Lightning's batches of an epoch.")
 parser.add_argument("--limit-validation", action="store_true")
+parser.add_argument("--stages", action="store_true", help="Assign another stage to the dataset in step 2.")
 ARGS = parser.parse_args()
 RANK, WORLD_SIZE = int(os.environ["RANK"]), int(os.environ["WORLD_SIZE"])
 BATCH_SIZE = 8 // WORLD_SIZE if ARGS.derived_batch else 2
@@ -64,12 +65,29 @@ class Stream(IterableDataset):
         return iter(create_rows(ARGS.samples, 0))
 
 
+class StagedRows(Dataset):
+    def __init__(self):
+        self.rows, self.stage = create_rows(ARGS.samples, 0), "easy"
+
+    def __len__(self):
+        return len(self.rows)
+
+    def __getitem__(self, index):
+        return self.rows[index]
+
+
+STAGED = StagedRows() if ARGS.stages else None
+
+
 def record(text):
     if RANK == 0:
         print(f"record {text}", flush=True)
 
 
 def begin_step(step):
+    if STAGED:
+        STAGED.stage = "hard" if step == 2 else STAGED.stage
+        record(f"stage {STAGED.stage} in step {step}")
     stops = os.environ.get("STOP_STEPS", "").split()[int(os.environ.get("TORCHELASTIC_RESTART_COUNT", "0")) :]
     if stops[:1] == [str(step)]:
         os.kill(os.getpid(), signal.SIGTERM)
@@ -133,7 +151,7 @@ def run_trainer():
     model = LlamaForCausalLM(LlamaConfig(vocab_size=VOCABULARY, **sizes))
     model.register_forward_pre_hook(sleep)
     initial = flatten(model)
-    rows = Stream() if ARGS.stream else create_rows(ARGS.samples, 0)
+    rows = Stream() if ARGS.stream else STAGED or create_rows(ARGS.samples, 0)
     kind = OwnLossTrainer if ARGS.loss else Trainer
     kind(model, arguments, train_dataset=rows, eval_dataset=create_rows(32, 1), callbacks=[Recorder()]).train()
     return initial, flatten(model)
@@ -187,7 +205,7 @@ def run_lightning():
 
     model = Module()
     initial = flatten(model)
-    rows = Stream() if ARGS.stream else create_rows(ARGS.samples, 0)
+    rows = Stream() if ARGS.stream else STAGED or create_rows(ARGS.samples, 0)
     sampler = DistributedSampler(rows, WORLD_SIZE, RANK, seed=7) if ARGS.own_sampler and WORLD_SIZE > 1 else None
     shuffle = None if sampler or ARGS.stream else True
     loader = DataLoader(rows, BATCH_SIZE, shuffle, sampler, drop_last=ARGS.drop_last)

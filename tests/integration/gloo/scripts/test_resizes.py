@@ -41,6 +41,8 @@ def list_worker_counts(job):
         pytest.param("trainer", "--samples 23", [1, 2], "4", marks=more),
         pytest.param("lightning", "--samples 49 --accumulation 3 --drop-last", [2, 3], "5", marks=more),
         pytest.param("trainer", "--loss own --samples 64", [2, 1, 4], "5 11", marks=more),
+        pytest.param("trainer", "--stages --epochs 2", [2, 1], "4", marks=more),
+        pytest.param("lightning", "--stages --epochs 2", [2, 1], "4", marks=more),
         pytest.param("trainer", "--derived-schedule", [2, 1], "4", marks=more),
         pytest.param("trainer", "--loss added", [2, 1], "5", marks=more),
         pytest.param("lightning", "--limit-validation", [2, 1], "5", marks=more),

@@ -192,10 +192,13 @@ class DataTracker:
         finally:
             self._is_starting_epoch = False
 
-    def resume_epoch(self, on_run_start: Callable[[], None], position: BatchPosition, *, is_regrouped: bool) -> None:
+    def resume_epoch(
+        self, on_run_start: Callable[[], None], position: BatchPosition, *, is_regrouped: bool, assigned: bytes
+    ) -> None:
         """Let the epoch loop start, with an iterator whose next batch is the batch at `position`. Collective.
 
         If the samples are regrouped into batches of another size, only their order is taken from the record.
+        See `DataRecorder.move_to` for `assigned`.
         """
         recorder = self._recorder
         fetcher = self._loop._data_fetcher
@@ -203,7 +206,7 @@ class DataTracker:
         self._start = position.start
         recorder.load(position.record)
         if is_regrouped or not position.record:
-            recorder.move_to(position.index + 1)
+            recorder.move_to(position.index + 1, assigned=assigned)
         can_skip = all(is_standard_class(type(loader)) for loader in self._loaders)
         methods = [method for method in Method if can_skip or method is not Method.SKIP]
         on_batch = partial(self._session.status.enter_phase, Phase.STARTING)

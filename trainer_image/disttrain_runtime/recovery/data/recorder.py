@@ -417,14 +417,20 @@ class DataRecorder:
         self._loads = [load.to_load(parts) for load in header.loads]
         self._is_live = False
 
-    def move_to(self, batches: int) -> None:
-        """Let `resume` go to a position to which the recorded batches do not apply, as after a resize."""
+    def move_to(self, batches: int, *, assigned: bytes = b"") -> None:
+        """Let `resume` go to a position to which the recorded batches do not apply, as after a resize.
+
+        Args:
+            batches: The position.
+            assigned: A record whose assignments still apply, because all ranks draw from the same dataset.
+        """
         self.batches = batches
         self._loads = []
         self._passes = []
         self._states = {}
         self._values = {}
-        self._assignments.load(None)
+        passes = split_parts(assigned)[1] if assigned else b""
+        self._assignments.load(decode_state(passes).get("assigned") if passes else None)
 
     def resume(self, group: Group, loader: object, source: EpochSource) -> Resumed:
         """Return the loader to the recorded position, and verify it. This changes the global generators. Collective.
