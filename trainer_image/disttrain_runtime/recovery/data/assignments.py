@@ -16,7 +16,6 @@ import weakref
 from collections.abc import MutableMapping
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
-from itertools import zip_longest
 from typing import Any, NamedTuple
 
 import torch
@@ -137,8 +136,8 @@ class Assignments:
         for owner, before in self._before_load:
             if list(map(id, (attributes := owner.attributes).values())) == before:
                 continue
-            for (name, value), earlier in zip_longest(list(attributes.items()), before[: len(attributes)]):
-                is_new = id(value) != earlier and name not in owner.counters
+            for index, (name, value) in enumerate(list(attributes.items())):
+                is_new = id(value) not in before[index : index + 1] and name not in owner.counters
                 if is_new and _identify(value) != owner.seen.get(name):
                     owner.note_loaded(name, value)
         self._before_load = []
