@@ -30,6 +30,7 @@ ALLOWED = {
         "integrations/loops/source/loading.py": "sys.modules['__main__'].__cached__ sys.modules['__main__'].__file__ "
         "sys.modules['__main__'].__loader__",
         "rank/import_hooks.py": "module.__loader__ spec.__class__",
+        "recovery/snapshots/pinned_file.py": "cls._is_trusted",
         "recovery/tracking/adapters.py": "module.training",
         "recovery/tracking/graph.py": "self.owner.name",
         "task/strategies/extra_state.py": "module.get_submodule(path).attribute",
@@ -54,6 +55,7 @@ ALLOWED = {
         "task/strategies/materialize/tensors.py": "module.__class__ tensor.__class__",
         "task/strategies/parallel/fsdp.py": "model.forward",
         "task/strategies/parallel/pipeline/layers.py": "layer._HANDLER",
+        "task/strategies/parallel/slice_rng.py": "block.forward",
         "task/strategies/parallel/task_guards.py": "module._GUARD module.__class__",
         "task/strategies/parallel/tensor_sharder.py": "module.forward",
     },

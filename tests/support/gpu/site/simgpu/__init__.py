@@ -262,6 +262,7 @@ _library.simgpu_spin.argtypes = _library_with_gil.simgpu_spin.argtypes = [ctypes
 _library.simgpu_start(device_count(), _wait_for_device)
 torch._register_device_module(NAME, sys.modules[__name__])
 torch.utils.generate_methods_for_privateuse1_backend(for_storage=True)
+default_generators = tuple(map(_get_generator, range(device_count())))
 _aten = torch.library.Library("aten", "IMPL")  # Without this, `Module.to` replaces parameters and unties weights.
 _aten.impl("_has_compatible_shallow_copy_type", lambda a, b: not (a.is_meta or b.is_meta), "PrivateUse1")
 _from_dlpack = torch.utils.dlpack.from_dlpack  # It refuses a renamed device. A copy stands in for the alias.
