@@ -120,11 +120,11 @@ def check_second_generation_is_registered_in_advance():
 
 def check_capture_ends_the_registration():
     """Any call of CUDA in another thread would break the capture of a graph."""
-    began, go_on, calls, call_cuda = threading.Event(), threading.Event(), [], PinnedFile._call_cuda
+    began, may_continue, calls, call_cuda = threading.Event(), threading.Event(), [], PinnedFile._call_cuda
 
     def call_slowly(*arguments):
         began.set()
-        assert go_on.wait(60)
+        assert may_continue.wait(60)
         calls.append(arguments)
         return call_cuda(*arguments)
 
@@ -138,7 +138,7 @@ def check_capture_ends_the_registration():
     ):
         threads = allocation.Allocation(plan, 0)
         assert began.wait(60)
-        stop_pinning = threading.Thread(target=lambda: (wait_until_stopped(threads), go_on.set()))
+        stop_pinning = threading.Thread(target=lambda: (wait_until_stopped(threads), may_continue.set()))
         stop_pinning.start()
         assert graph.capture_begin(None) == 1
         threads.finish()
