@@ -27,7 +27,7 @@ pytestmark = [pytest.mark.cluster, pytest.mark.release, pytest.mark.disruptive, 
 LAST_RELEASE = "1bbeb877"
 OLD_IMAGE = "local.invalid/disttrain/operator:last-release"
 WAIT = ("--wait", "--timeout", "240s")
-UPGRADE_STEP, CRASH_STEP, SNAPSHOT_STEP, FAULT_STEP = 9, 18, 21, 25
+UPGRADE_STEP, EARLIER_SNAPSHOT_STEP, CRASH_STEP, SNAPSHOT_STEP, FAULT_STEP = 9, 14, 18, 21, 25
 PROGRAMS = {
     "trainer": {"command": ["python", "/code/with_trainer.py"]},
     "loop": {"command": ["python", "/code/with_loop.py"], "recovery": {"resumeLoops": True}},
@@ -120,7 +120,8 @@ def test_running_jobs_continue(helm: Helm, cluster: Cluster) -> None:
         train.wait_step(UPGRADE_STEP + 1)  # The new operator understands the reports of the old agents.
         cluster.kubectl("exec", f"{train.name}-1", "--", PYTHON, "-c", SIGNAL_RANK, "SIGKILL")
         wait_for_step(train, FAULT_STEP)
-        train.wait_step(CRASH_STEP + 1)
+        # Only the first step after a restore is sure to be reported before the next pause.
+        train.wait_step(EARLIER_SNAPSHOT_STEP + 1)
         assert train.status["recovery"]["last"]["source"] == "memory"  # The old agents follow its assignments.
         assert train.uids() == old_pods[train.name]
         cluster.kubectl("delete", "pod", f"{train.name}-1", "--force", "--grace-period=0")
