@@ -83,7 +83,7 @@ def test_decision(changes, expected):
         decide_start(SAVED, start, is_task=True),
         decide_start(SAVED, replace(start, code_id="b")),
     ]
-    assert [verdict.decision for verdict in unasked] == [DECISIONS[letter] for letter in expected]
+    assert [verdict.decision for verdict in unasked] == [DECISIONS[code] for code in expected]
     asked = [
         decide_start(SAVED, replace(start, code_id="a#1")),
         decide_start(SAVED, replace(start, code_id="b#1")),

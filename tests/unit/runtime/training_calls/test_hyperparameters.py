@@ -48,7 +48,7 @@ def test_edit_follows_one_that_a_state_without_a_record_has_ignored():
     assert start(state, 0.1, revision=4, ranks=2)[0] == pytest.approx(0.1)
 
 
-def test_layers_tell_the_trials_of_a_search_apart():
+def test_layers_distinguish_the_trials_of_a_search():
     def describe(first=0.1, second=0.1, activation=torch.nn.ReLU):
         model = torch.nn.Sequential(torch.nn.Dropout(first), activation(), torch.nn.Dropout(second))
         return str(describe_layers([model]))
