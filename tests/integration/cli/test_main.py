@@ -59,3 +59,11 @@ def test_late_import_names_missing_extra() -> None:
     code = "import sys; sys.modules['pydantic'] = None; from disttrain.cli.entry_point import main; main()"
     process = subprocess.run([sys.executable, "-c", code, "explain", "-f", "job.yaml"], capture_output=True, text=True)
     assert process.returncode == 2 and "needs the extra `cli`, but pydantic is not installed" in process.stderr
+
+
+def test_older_python_gets_one_line_with_the_command() -> None:
+    script = str(Path(sys.executable).with_name("disttrain"))
+    code = f"import runpy, sys; sys.version_info = (3, 12, 0); runpy.run_path({script!r}, run_name='__main__')"
+    process = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True)
+    (line,) = process.stderr.splitlines()
+    assert process.returncode == 1 and "pipx install --python python3.15" in line
