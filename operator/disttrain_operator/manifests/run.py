@@ -70,6 +70,8 @@ def container_env(job: Job, pod_name: str, index: int, *, operator_url: str, ope
     overridden = {variable["name"] for variable in requested}
     if own_caches := sorted(overridden & paths.CACHE_DIRECTORIES.keys()):
         fixed[env.OWN_CACHES] = _literal(env.OWN_CACHES, ",".join(own_caches))
+    if job.template.spec.get("resourceClaims") and not _count_ranks(job) and "OMP_NUM_THREADS" not in overridden:
+        fixed[env.SHARES_THREADS] = _literal(env.SHARES_THREADS, "1")
     return [*fixed.values(), *(_literal(k, v) for k, v in defaults.items() if k not in overridden), *requested]
 
 
@@ -102,9 +104,13 @@ def _count_threads(job: Job) -> int:
     Without either it is 1. The pod then shares its cores, and one thread per core of the node would only contend.
     """
     trainer = job.template.trainer
-    gpus = quantity.parse(trainer.limits.get("nvidia.com/gpu"))  # `auto` starts one rank per GPU.
     cpus = quantity.parse(trainer.limits.get("cpu")) or quantity.parse(trainer.requests.get("cpu")) or 1
-    return max(1, int(cpus) // (job.spec.processes or int(gpus or 1) or 1))
+    return max(1, int(cpus) // (_count_ranks(job) or 1))
+
+
+def _count_ranks(job: Job) -> int:
+    """Return the ranks of a pod, or 0 if the spec does not tell. `auto` starts one rank per GPU."""
+    return job.spec.processes or int(quantity.parse(job.template.trainer.limits.get("nvidia.com/gpu")) or 0)
 
 
 def _literal(name: str, value: str) -> dict[str, Any]:

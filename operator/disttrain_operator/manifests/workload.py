@@ -32,12 +32,17 @@ _SLICE_NAME = f"{GROUP}/workload-slice-name"
 _ELASTIC = f"{GROUP}/elastic-job"
 _REPLACES = f"{GROUP}/workload-slice-replacement-for"
 _UNCONSTRAINED = f"{GROUP}/podset-unconstrained-topology"
+_POD_SET_PREFIX = f"{GROUP}/podset-"
+_CONSTRAINTS = f"{GROUP}/podset-slice-required-topology-constraints"
+_CONSTRAINTS_FIELD = "podsetSliceRequiredTopologyConstraints"  # Kueue writes "podset" in this field alone.
+_MAX_CONSTRAINTS = 3
 _TOPOLOGY_FIELDS = {
     f"{GROUP}/podset-required-topology": "required",
     f"{GROUP}/podset-preferred-topology": "preferred",
     _UNCONSTRAINED: "unconstrained",
     f"{GROUP}/podset-slice-required-topology": "podSetSliceRequiredTopology",
     f"{GROUP}/podset-slice-size": "podSetSliceSize",
+    _CONSTRAINTS: _CONSTRAINTS_FIELD,
 }
 """Kueue's pod annotations, and the fields of a topology request that they stand for."""
 _SCHEDULING_FIELDS = (
@@ -144,12 +149,39 @@ def _convert_resources(owner: Raw) -> Manifest:
 
 def _build_topology_request(annotations: Mapping[str, str]) -> Manifest:
     """Translate the pod's annotations. The index label lets Kueue place neighboring workers close to each other."""
+    for key in annotations:
+        if key.startswith(_POD_SET_PREFIX) and key not in _TOPOLOGY_FIELDS:
+            known = ", ".join(name.removeprefix(f"{GROUP}/") for name in _TOPOLOGY_FIELDS)
+            raise SpecError(f"annotation {key}", f"cannot be passed on to Kueue. Remove it, or use one of {known}")
     request: Manifest = {field: annotations[key] for key, field in _TOPOLOGY_FIELDS.items() if key in annotations}
     if "unconstrained" in request:
         request["unconstrained"] = request["unconstrained"].lower() == "true"
     if "podSetSliceSize" in request:
         request["podSetSliceSize"] = _parse_count(request["podSetSliceSize"], f"annotation {GROUP}/podset-slice-size")
+    if _CONSTRAINTS_FIELD in request:
+        request[_CONSTRAINTS_FIELD] = _parse_constraints(request[_CONSTRAINTS_FIELD])
     return request | {"podIndexLabel": labels.WORKER_INDEX}
+
+
+def _parse_constraints(text: str) -> list[Manifest]:
+    try:
+        layers = json.loads(text)
+    except ValueError, RecursionError:
+        layers = None
+    if not (isinstance(layers, list) and 0 < len(layers) <= _MAX_CONSTRAINTS and all(map(_is_constraint, layers))):
+        example = '[{"topology": "example.com/rack", "size": 4}]'
+        raise SpecError(
+            f"annotation {_CONSTRAINTS}", f"must be a JSON list of up to {_MAX_CONSTRAINTS} layers, such as {example}"
+        )
+    return layers
+
+
+def _is_constraint(layer: object) -> bool:
+    match layer:
+        case {"topology": str(topology), "size": int(size), **others}:
+            return bool(topology) and size > 0 and not others
+        case _:
+            return False
 
 
 def _parse_count(text: str, path: str) -> int:

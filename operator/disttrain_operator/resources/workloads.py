@@ -49,6 +49,8 @@ WORKLOADS, FLAVORS, LOCAL_QUEUES, WORKLOAD_PRIORITY_CLASSES = (
     for plural in ("workloads", "resourceflavors", "localqueues", "workloadpriorityclasses")
 )
 PRIORITY_CLASSES = Kind("apis/scheduling.k8s.io/v1", "priorityclasses")
+DEFAULT_PRIORITY_CLASS = "default"
+"""The WorkloadPriorityClass of a job that names none, if it exists. It counts before the pod's PriorityClass."""
 RETRY = timedelta(seconds=10)
 """The wait after a failed request or watch, and between checks of whether Kueue has been installed."""
 
@@ -295,8 +297,12 @@ class Workloads:
 
     async def _read_priority(self, workload_class: str | None, pod_class: str | None) -> Raw:
         """Return the priority fields of a Workload, from the same sources and in the same order as Kueue."""
-        if workload_class:
-            found = await self._api.get(WORKLOAD_PRIORITY_CLASSES, "", workload_class)
+        try:
+            found = await self._api.get(WORKLOAD_PRIORITY_CLASSES, "", workload_class or DEFAULT_PRIORITY_CLASS)
+        except NotFound:
+            if workload_class:
+                raise
+        else:
             return _build_priority(manifest.GROUP, "WorkloadPriorityClass", [found])
         if pod_class:
             classes = [await self._api.get(PRIORITY_CLASSES, "", pod_class)]

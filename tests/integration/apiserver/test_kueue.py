@@ -318,6 +318,12 @@ async def test_queueing_errors_are_reported(queues: Queues) -> None:
     await queues.wait_pods("lost", 2)
     await queues.queue_job("batch", queueName="other", priorityClassName="batch")
     assert (await queues.wait_workload("batch", "Admitted", "Admitted"))["spec"]["priority"] == 7
+    queues.server.apply(make("WorkloadPriorityClass", "default", value=50))
+    try:
+        await queues.queue_job("usual", queueName="missing", priorityClassName="batch")
+        assert (await queues.wait("a Workload", lambda: queues.workloads("usual"), bool))[0]["spec"]["priority"] == 50
+    finally:
+        queues.server.kubectl("delete", "workloadpriorityclass", "default")
 
 
 async def test_job_waits_until_kueue_is_installed(tmp_path: Path) -> None:

@@ -148,6 +148,11 @@ def test_problem(changes: dict[str, Any], status: Severity, expected: str) -> No
         {"storage_classes": [storage_class("rancher.io/local-path")], "nodes": [node("a")]},
         {"claims": [PENDING_CLAIM], "jobs": [old_job(status={"state": "Suspended"})]},
         {"gpus": 1, "nodes": [node("a"), node("b", gpus=1, taints=["nvidia.com/gpu=present"])]},
+        {
+            "gpus": 8,
+            "nodes": [node("a", labels={"nvidia.com/gpu.present": "true"})],
+            "device_classes": [{"metadata": {"name": "gpu"}, "spec": {"extendedResourceName": "nvidia.com/gpu"}}],
+        },
         {"quotas": [quota("services.loadbalancers", "0", "0"), quota("pods", "1", "4")]},
         {"quotas": [quota("limits.memory", "0", "8Gi")], "limit_ranges": [MEMORY_DEFAULTS]},
     ],

@@ -23,7 +23,7 @@ from disttrain_contract.exits import ExitCode
 from disttrain_contract.strategy import StrategyConfig
 from disttrain_runtime.agent import __main__ as agent
 from disttrain_runtime.bundle import packages
-from disttrain_runtime.system.devices import DRIVER_PATH
+from disttrain_runtime.system.devices import DRIVER_PATH, count_visible_gpus
 from disttrain_runtime.system.versions import describe_old_torch
 
 _TRAINER_IMAGE_RUNTIME = Path("/opt/disttrain")
@@ -39,6 +39,7 @@ def main() -> None:
     with suppress(KeyError):  # The UID need not have a passwd entry.
         link_home(Path(pwd.getpwuid(os.getuid()).pw_dir), Path.home())
     set_cache_defaults(os.environ)
+    share_threads(os.environ, count_visible_gpus(os.environ))
     _prepare_pip(os.environ, bundle)
     run = env.run_from_json(os.environ[env.RUN])
     is_complete = run.pip is None  # Otherwise the missing package may still be installed.
@@ -85,6 +86,12 @@ def set_cache_defaults(environment: MutableMapping[str, str]) -> None:
     for name, default in paths.CACHE_DIRECTORIES.items():
         if name not in environment.get(env.OWN_CACHES, "").split(",") and not _is_writable(environment.get(name, "")):
             environment[name] = str(default)
+
+
+def share_threads(environment: MutableMapping[str, str], gpus: int) -> None:
+    """Divide the pod's threads among the ranks of its GPUs, if the operator has not been able to count them."""
+    if environment.pop(env.SHARES_THREADS, "") and gpus:
+        environment["OMP_NUM_THREADS"] = str(max(1, int(environment["OMP_NUM_THREADS"]) // gpus))
 
 
 def _is_writable(directory: str) -> bool:

@@ -300,6 +300,11 @@ def check_gpus(state: ClusterState, required: int) -> Iterator[Finding]:
         return
     nodes = [node for node in map(Node, state.nodes) if node.is_available]
     offering = [node for node in nodes if _list_gpu_resources(node)]
+    for resource in sorted({name for node in offering for name in _list_gpu_resources(node)}):
+        yield _check_gpu_nodes(resource, [node for node in offering if node.get_allocatable(resource)])
+    if name := _find_gpu_class(state):  # Nodes do not list the devices of a DRA driver.
+        yield Finding("gpus", Severity.OK, f"DeviceClass {name} serves {NVIDIA_GPU}. Its GPUs were not counted")
+        return
     largest = max((node.get_allocatable(NVIDIA_GPU) for node in nodes), default=0)
     unused = [node.name for node in nodes if node not in offering and _has_gpu_hardware(node)]
     if unused:
@@ -313,8 +318,13 @@ def check_gpus(state: ClusterState, required: int) -> Iterator[Finding]:
     elif not offering and not unused:
         fix = f"to use GPUs, {describe_device_plugin(NVIDIA_GPU)}"
         yield Finding("gpus", Severity.OK, f"no node offers {NVIDIA_GPU}, so jobs can use only CPUs", fix)
-    for resource in sorted({name for node in offering for name in _list_gpu_resources(node)}):
-        yield _check_gpu_nodes(resource, [node for node in offering if node.get_allocatable(resource)])
+
+
+def _find_gpu_class(state: ClusterState) -> str | None:
+    """Return the DeviceClass through which Dynamic Resource Allocation serves requests for NVIDIA's GPUs."""
+    classes = () if isinstance(state.device_classes, Unknown) else state.device_classes
+    names = (each["metadata"]["name"] for each in classes if each["spec"].get("extendedResourceName") == NVIDIA_GPU)
+    return next(names, None)
 
 
 def _check_gpu_nodes(resource: str, nodes: Sequence[Node]) -> Finding:

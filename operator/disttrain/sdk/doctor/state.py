@@ -69,6 +69,7 @@ class ClusterState:
     pod_refusals: Mapping[str, str] | Unknown = field(default_factory=dict)
     dns_slices: Sequence[Raw] | Unknown = ()
     network_policies: Sequence[Raw] | Unknown = ()
+    device_classes: Sequence[Raw] | Unknown = ()
 
 
 class StateReader:
@@ -110,6 +111,7 @@ class StateReader:
             network_policies=self._list(
                 "NetworkPolicies", f"/apis/networking.k8s.io/v1/namespaces/{namespace}/networkpolicies"
             ),
+            device_classes=self._list("DeviceClasses", "/apis/resource.k8s.io/v1/deviceclasses"),
         )
 
     def _dry_run_pods(self, release: Installation | None) -> Mapping[str, str] | Unknown:

@@ -10,6 +10,7 @@ from disttrain_contract import labels
 from disttrain_contract.env import EvaluationConfig, WorkerEnv
 from disttrain_operator.manifests.errors import SpecError
 from disttrain_operator.manifests.pod import AgentEndpoint, RuntimeImage, build_pod
+from disttrain_runtime.agent.bootstrap import share_threads
 from support.raw_objects import make_parsed_job
 
 ENDPOINT = AgentEndpoint(url="wss://operator.disttrain.svc:8443", ca="PEM")
@@ -191,6 +192,18 @@ def test_env_cannot_override_runtime_variables(name: str) -> None:
 )
 def test_thread_count_follows_cpu_resources(resources: Any, processes: int | None, threads: str) -> None:
     assert env_of(container(resources=resources, processesPerWorker=processes))["OMP_NUM_THREADS"] == threads
+
+
+@pytest.mark.parametrize(
+    ("spec", "threads"),
+    [({}, "4"), ({"processesPerWorker": 2}, "8"), ({"env": [{"name": "OMP_NUM_THREADS", "value": "6"}]}, "6")],
+)
+def test_ranks_of_four_claimed_gpus_share_the_cores(spec: dict[str, Any], threads: str) -> None:
+    resources = {"limits": {"cpu": 16}, "claims": [{"name": "gpus"}]}
+    template = {"spec": {"resourceClaims": [{"name": "gpus", "resourceClaimTemplateName": "four"}]}}
+    environment = env_of(container(resources=resources, template=template, **spec))
+    share_threads(environment, gpus=4)
+    assert environment["OMP_NUM_THREADS"] == threads
 
 
 @pytest.mark.parametrize(
