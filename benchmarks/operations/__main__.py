@@ -6,15 +6,18 @@ import argparse
 import shutil
 import time
 from collections import defaultdict
+from collections.abc import Mapping
 from dataclasses import asdict
 from statistics import median
+from typing import Any
 
 from benchmarks import report
 from benchmarks.checkout import compile_sources
 from benchmarks.operations.inputs import Inputs, Size, prepare_inputs
-from benchmarks.operations.table import BASELINE, INTERFACES, OPERATIONS, Call, Operation
+from benchmarks.operations.table import BASELINE, CLI, INTERFACES, KUBECTL, OPERATIONS, Call, Operation
 from benchmarks.scripts.parts import Results, StoredParts, add_part_options
 from benchmarks.scripts.results import create_work_directory
+from benchmarks.targets import record_target
 from dev.access import REPOSITORY
 from support.harness.apiserver import find_missing_binaries, run_server
 
@@ -67,6 +70,17 @@ def format_table(results: Results) -> str:
     return report.table(report.Report(columns=columns, rows=ordered, groups={}, label="")) + "\n"
 
 
+def record_cli_time(part: Mapping[str, Any]) -> None:
+    """Record the worse of `list` and `get` against kubectl. `logs` imports as much, but needs a running pod."""
+    pairs = [[median(part["seconds"][name][tool]) for tool in (CLI, KUBECTL)] for name in ("list", "get")]
+    ours, kubectl = max(pairs, key=lambda pair: pair[0] / pair[1])
+    record_target(
+        "cli_time", ours / kubectl, "<= 2", ours=f"{ours:.2f} s", baseline=f"{kubectl:.2f} s (kubectl)", n=TRIALS,
+        commit=part["commit"], command="make bench NAME=operations",
+        note="Importing typer and the pydantic that it needs takes twice as long as all of kubectl.",
+    )  # fmt: skip
+
+
 def main() -> None:
     """Run the benchmark."""
     parser = argparse.ArgumentParser(description=__doc__)
@@ -87,6 +101,8 @@ def main() -> None:
                     print(f"{name}, {size}: {dict(seconds[name])}", flush=True)
             parts.store(size, {"seconds": seconds})
             parts.file.with_suffix(".md").write_text(format_table(parts.results))
+    if options.trials == TRIALS and "small" in parts.results:
+        record_cli_time(parts.results["small"])
     print(format_table(parts.results))
 
 

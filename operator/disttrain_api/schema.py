@@ -26,7 +26,9 @@ MAX_WORKERS = 1024
 class ApiModel(BaseModel):
     """Base class of all API types. Models are immutable, use camelCase in JSON and reject unknown fields."""
 
-    model_config = ConfigDict(alias_generator=to_camel, populate_by_name=True, extra="forbid", frozen=True)
+    model_config = ConfigDict(
+        alias_generator=to_camel, populate_by_name=True, extra="forbid", frozen=True, defer_build=True
+    )
 
 
 @dataclass(frozen=True, slots=True)

@@ -9,11 +9,18 @@ from disttrain.cli.exits import CliExitCode
 
 _OBJECTS_PER_COLLECTION = 50_000
 """A command's imports create many objects and no garbage. With Python's default, it spends much of its time on them."""
+_READING_COMMANDS = frozenset({"list", "get", "describe", "logs"})
+"""These spend most of their time on imports. Others run for long, and should not import code in the middle of a job."""
+_LAZY_IMPORTERS = ("disttrain", "kubernetes", "rich")
+"""The packages whose imports have no effect that another module relies on."""
 
 
 def main() -> None:
     """Run `disttrain` or `kubectl-disttrain`."""
     gc.set_threshold(_OBJECTS_PER_COLLECTION)
+    if _READING_COMMANDS.intersection(sys.argv[1:2]):
+        sys.set_lazy_imports_filter(lambda importer, *_: (importer or "").startswith(_LAZY_IMPORTERS))
+        sys.set_lazy_imports("all")
     try:
         from disttrain.cli.main import run
     except ModuleNotFoundError as error:

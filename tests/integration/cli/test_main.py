@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from support.api_objects import job
+from support.api_objects import condition, job, pod
 from support.fakes.api import JOBS, FakeApi
 
 
@@ -67,3 +67,26 @@ def test_older_python_gets_one_line_with_the_command() -> None:
     process = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True)
     (line,) = process.stderr.splitlines()
     assert process.returncode == 1 and "pipx install --python python3.15" in line
+
+
+@pytest.mark.parametrize(
+    ("command", "expected"),
+    [
+        ("list -o wide", "Failed"),
+        ("get mnist -o yaml", "reason: Bug"),
+        ("describe mnist", "a typo"),
+        ("logs mnist", "hi"),
+    ],
+)
+def test_reading_commands_import_only_what_they_use(api: FakeApi, tmp_path: Path, command: str, expected: str) -> None:
+    api.put(JOBS, job())
+    api.status("mnist", state="Failed", conditions=[condition("Failed", "True", "Bug", "a typo")])
+    api.put("pods", pod("mnist", 0, phase="Failed"))
+    api.print("mnist-0", "hi")
+    environment = os.environ | {"KUBECONFIG": str(api.kubeconfig(tmp_path / "config"))}
+    script = Path(sys.executable).with_name("disttrain")
+    done = subprocess.run(
+        [sys.executable, "-X", "importtime", script, *command.split()], capture_output=True, text=True, env=environment
+    )
+    assert expected in done.stdout, done.stderr[-2000:]
+    assert "kubernetes.dynamic" not in done.stderr
