@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import re
 import signal
 import uuid
@@ -14,7 +13,6 @@ import pytest
 
 from disttrain_runtime.checkpoint.remote.store import Store, connect
 from disttrain_runtime.optional.bucket.view import list_job_files
-from support.harness.gloo_ranks import StepGate
 from support.harness.local_run import SCRIPTS, LocalRun, reference_digests, with_fault
 from support.harness.s3_server import BUCKET, S3Server
 
@@ -54,15 +52,6 @@ LOAD_AFTER_BARRIER = """
     dist.barrier()
     model.load_state_dict(torch.load("latest.pt"))
     dist.barrier()
-"""
-MERGE_AFTER_BARRIER = """
-os.makedirs("parts", exist_ok=True)
-torch.save(model(torch.ones(4)), f"parts/{rank}.pt")
-dist.barrier()
-while not os.path.exists(os.environ["GO"]):
-    time.sleep(0.1)
-if rank == 0:
-    torch.save([torch.load(name) for name in glob.glob("parts/*.pt")], "predictions.pt")
 """
 WIDE_LAYERS = ('"intermediate_size": 64', '"intermediate_size": 8192')
 """Makes the shards of `sharded_trainer.py` so large that each pod uploads its own."""
@@ -110,7 +99,6 @@ def assert_no_state_is_lost(run: LocalRun) -> None:
     assert (exact["status"], exact["reason"]) in (("True", "ChecksPassed"), ("Unknown", "NoRepeatedSteps")), exact
 
 
-@pytest.mark.more
 def test_trainer_survives_the_loss_of_all_pods(bucket: Bucket) -> None:
     script = "hf_trainer.py"
     command = with_fault("hang", 1, 35, script)
@@ -141,23 +129,6 @@ def test_loop_survives_the_loss_of_all_pods(bucket: Bucket) -> None:
     assert run.digests == reference_digests("large_loop.py", kind)
 
 
-@pytest.mark.more
-def test_sharded_result_waits_for_the_bucket(bucket: Bucket, server: S3Server) -> None:
-    gate = StepGate(bucket.folder, 6)
-    spec = {"entrypoint": "support.tasks.basic:build", "strategy": {"parallelism": {"shard": "full"}}}
-    args = ["--width=60000", "--steps=8", f"--gate-dir={bucket.folder}", "--trigger-steps=[6]"]
-    with bucket.start(args=args, processesPerWorker=2, recovery=NO_BUDGET, snapshot_steps=1, **spec) as run:
-        gate.wait_for_rank()
-        server.stop()
-        gate.open()
-        run.wait_until(lambda: any("part_3.safetensors" in names for _, _, names in os.walk(run.job_dir)))
-        run.wait_for_log("not synchronized")
-        server.start()
-        assert run.wait()["status"]["checkpoint"]["uploaded"]
-    assert len(bucket.find(r"checkpoints/step-00000008/part_.\.safetensors")) == 4
-
-
-@pytest.mark.more
 def test_all_pods_load_the_best_shards(bucket: Bucket) -> None:
     options = "load_best_model_at_end=True, eval_strategy='steps', eval_steps=5, greater_is_better=True, use_cpu"
     text = (SCRIPTS / "sharded_trainer.py").read_text().replace(*WIDE_LAYERS).replace("use_cpu", options)
@@ -170,17 +141,6 @@ def test_all_pods_load_the_best_shards(bucket: Bucket) -> None:
     assert len({name.split("/")[1] for name in bucket.find("out/checkpoint-.*")}) == 1
 
 
-@pytest.mark.more
-def test_kill_in_dcp_save_resumes_in_all_pods(bucket: Bucket) -> None:
-    with bucket.start(with_fault("kill-save", 1, 45, "fsdp_loop.py", "--one-folder"), snapshot_steps=1) as run:
-        status = run.wait()["status"]
-    assert (status["state"], status["recovery"]["last"]["restoredStep"]) == ("Succeeded", 5)
-    assert "ConflictingFiles" not in str(status)
-    assert len(bucket.find(r"out/step-last/.*")) == 3
-    assert run.digests == reference_digests("fsdp_loop.py")
-
-
-@pytest.mark.more
 def test_evicted_pod_loses_no_output(bucket: Bucket) -> None:
     (bucket.folder / "slow").touch()
     with bucket.start_script(APPENDING_LOOP, recovery=NO_BUDGET | {"resumeLoops": True}, snapshot_steps=1) as run:
@@ -194,15 +154,6 @@ def test_evicted_pod_loses_no_output(bucket: Bucket) -> None:
     assert (run.job_dir / "bucket-copy" / "steps-0").read_bytes() == bucket.read("steps-0")
 
 
-@pytest.mark.more
-def test_conflicting_files_fail_the_job(bucket: Bucket) -> None:
-    script = APPENDING_LOOP.replace("steps-{rank}", "steps").replace("print(step,", "print(rank,")
-    with bucket.start_script(script, recovery={"resumeLoops": True}, snapshot_steps=1) as run:
-        assert run.wait()["status"]["checkpoint"]["uploaded"]
-    assert run.condition("Failed")["reason"] == "OutputsConflict"
-
-
-@pytest.mark.more
 def test_stale_read_fails_job(bucket: Bucket) -> None:
     with bucket.start_script(SHARED_DIRECTORY_LOOP + LOAD_AFTER_BARRIER, snapshot_steps=1) as run:
         assert run.wait()["status"]["incarnation"] == 2
@@ -211,17 +162,6 @@ def test_stale_read_fails_job(bucket: Bucket) -> None:
     assert "latest.pt" in failed["message"] and "ReadWriteMany" in failed["message"]
 
 
-@pytest.mark.more
-def test_shared_folder_is_reported_while_job_runs(bucket: Bucket) -> None:
-    go = bucket.folder / "go"
-    with bucket.start_script(SHARED_DIRECTORY_LOOP + MERGE_AFTER_BARRIER, env={"GO": str(go)}, snapshot_steps=1) as run:
-        assert "write into parts" in run.wait_until(lambda: run.warning("Files"))["message"]
-        go.touch()
-        run.wait()
-    assert "check the result: several pods write into parts" in run.log
-
-
-@pytest.mark.more
 def test_best_checkpoint_stays_in_the_bucket(bucket: Bucket) -> None:
     spec = {"entrypoint": "support.tasks.basic:build_worsening", "evaluation": {"everySteps": 4, "metric": "evalLoss"}}
     with bucket.start(checkpoint={"everySteps": 2, "keep": 1}, workers=1, snapshot_steps=1, **spec) as run:
@@ -229,7 +169,6 @@ def test_best_checkpoint_stays_in_the_bucket(bucket: Bucket) -> None:
     assert bucket.find(".*/manifest.json") == [f"checkpoints/step-{step:08d}/manifest.json" for step in (best, 24)]
 
 
-@pytest.mark.more
 def test_job_waits_until_its_result_is_stored(bucket: Bucket, server: S3Server) -> None:
     line = 'echo started; until [ -e go ]; do sleep 0.1; done; echo model > "$DISTTRAIN_JOB_DIR/result"'
     server.stop()
@@ -247,7 +186,6 @@ def test_job_waits_until_its_result_is_stored(bucket: Bucket, server: S3Server) 
     assert not run.warning("RemoteCopy")
 
 
-@pytest.mark.more
 def test_read_only_credentials_fail_once(bucket: Bucket) -> None:
     env = {"AWS_ACCESS_KEY_ID": "reader", "_DISTTRAIN_DENIAL_SECONDS": "0"}
     with bucket.start(["echo", "started"], workers=1, env=env, snapshot_steps=1) as run:

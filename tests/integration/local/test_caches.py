@@ -68,10 +68,13 @@ def hub(tmp_path: Path) -> Iterator[tuple[str, list[str]]]:
         server.shutdown()
 
 
-@pytest.mark.more
-def test_replacement_pod_gets_caches(tmp_path: Path, hub: tuple[str, list[str]]) -> None:
-    compiled = ("torchinductor", "torch_extensions")
-    if not (shutil.which("g++") and shutil.which("ninja")):
+@pytest.mark.parametrize(
+    "compiled",
+    [(), pytest.param(("torchinductor", "torch_extensions"), marks=pytest.mark.release)],  # g++ takes a minute.
+    ids=["downloads", "builds"],
+)
+def test_replacement_pod_gets_caches(tmp_path: Path, hub: tuple[str, list[str]], compiled: tuple[str, ...]) -> None:
+    if compiled and not (shutil.which("g++") and shutil.which("ninja")):
         pytest.skip("needs g++ and ninja")
     if (usage := shutil.disk_usage(tmp_path)).free < min(0.51 * usage.total, 33 * 2**30):
         pytest.skip("the disk has no spare room for copies")
@@ -91,7 +94,7 @@ def test_replacement_pod_gets_caches(tmp_path: Path, hub: tuple[str, list[str]])
         for name in (*compiled, "torch/hub", "huggingface/hub"):
             run.wait_for_log(f"copied .* of the {name} cache", timeout=280)
         assert not any(b"hf_private" in path.read_bytes() for path in (run.job_dir / paths.CACHES).iterdir())
-        assert " -o " in calls.read_text()
+        assert (" -o " in calls.read_text()) == bool(compiled)
         calls.write_text("")
         shutil.rmtree(cache)
         run.kill_worker(0)

@@ -5,8 +5,6 @@ from __future__ import annotations
 import subprocess
 from pathlib import Path
 
-import pytest
-
 from support.harness.local_run import CLI, build_environment
 
 SCRIPT = """
@@ -17,7 +15,6 @@ saved.touch()
 """
 
 
-@pytest.mark.more
 def test_cluster_options_and_resume(tmp_path: Path) -> None:
     (tmp_path / "train.py").write_text(SCRIPT)
     (data := tmp_path / "data").mkdir()

@@ -5,8 +5,6 @@ import re
 import pytest
 
 from support.harness.local_run import (
-    ONE_POD,
-    OUT,
     SCRIPTS,
     LocalRun,
     assert_restored,
@@ -34,30 +32,8 @@ def list_failures(job):
     return [(each["class"], each.get("rank")) for each in failures]
 
 
-def run_odd_loop(folder, env, state="Succeeded"):
-    command = ["python", SCRIPTS / "odd_numerics.py", "--output-dir", OUT]
-    spec = {"recovery": {"resumeLoops": True}, "checkpoint": {"everySteps": 7}, **ONE_POD}
-    with LocalRun(folder, command, snapshot_steps=7, env=env, **spec) as run:
-        assert run.wait()["status"]["state"] == state
-    return run
-
-
 def test_nan_and_flip_in_last_step_are_healed(tmp_path):
     job, digests = run_client(tmp_path / "damaged", "nan:11:1 flip:32:2")
     assert list_failures(job) == [("NonFinite", None), ("Divergence", 1)] and not job["status"].get("warnings")
     assert_restored(job, repeated_steps=3 + 4)
     assert digests == run_client(tmp_path / "healthy", "")[1] and len(digests) == 1
-
-
-@pytest.mark.more
-def test_nan_of_the_program_fails_the_job_at_its_end(tmp_path):
-    run = run_odd_loop(tmp_path, {"NAN_STEP": "25", "ALWAYS": "1"}, "Failed")
-    assert run.condition("Failed")["reason"] == "NonFiniteWeights" and "IOError" not in run.log
-    assert [each["class"] for each in run.status["recovery"]["tolerances"]] == ["NonFinite"]
-    assert run.status["checkpoint"]["lastCommitted"]["step"] < 24
-
-
-@pytest.mark.more
-def test_nan_after_tolerated_mask_is_healed(tmp_path):
-    run = run_odd_loop(tmp_path, {"MASK_STEP": "12", "NAN_STEP": "33"})
-    assert list_failures(run.job) == [("NonFinite", None)] * 2

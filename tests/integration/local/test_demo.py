@@ -14,7 +14,6 @@ from dev.demo import local
 from support.harness.local_run import build_environment
 
 
-@pytest.mark.more
 @pytest.mark.torch
 def test_demo_without_root(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]) -> None:
     monkeypatch.setattr(os, "geteuid", lambda: 1000)

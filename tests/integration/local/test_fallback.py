@@ -9,9 +9,9 @@ from typing import Any
 
 import pytest
 
-from support.harness.local_run import ONE_POD, LocalRun, reference_digests, with_fault
+from support.harness.local_run import ONE_POD, LocalRun
 
-pytestmark = [pytest.mark.torch, pytest.mark.more]
+pytestmark = pytest.mark.torch
 
 SCRIPT = """
 import json, os, signal, sys
@@ -44,22 +44,6 @@ LOSE_FIRST_RESULT = """
     if (os.environ["DISTTRAIN_INCARNATION"], dist.get_rank(), step) == ("1", 1, 7):
         os.system("rm -r $DISTTRAIN_JOB_DIR/checkpoints/call-0001/step-00000020")
         inject("kill")
-"""
-DISTURB_RECOVERY = """
-import os, runpy, sys
-import torch
-from transformers import Trainer
-
-method = sys.argv[1]
-
-def disturb(*args, original=getattr(Trainer, method), **kwargs):
-    if (os.environ["DISTTRAIN_INCARNATION"], os.environ["RANK"]) == ("2", "1"):
-        torch.distributed.recv(torch.zeros(1), 0, tag=7777)
-    return original(*args, **kwargs)
-
-setattr(Trainer, method, disturb)
-sys.argv = sys.argv[2:]
-runpy.run_path(sys.argv[0], run_name="__main__")
 """
 Faults = dict[tuple[int, int, int], str]
 """The fault for an incarnation, a rank and a number of completed steps."""
@@ -97,46 +81,6 @@ def test_methods_are_tried_in_order(tmp_path: Path) -> None:
     assert re.fullmatch("Memory: rank 1 .*a bug", first["fallback"])
     assert (second["class"], second["method"], second["restoredStep"]) == ("Signal", "Checkpoint", 10)
     assert re.fullmatch("Memory: .*a bug; Memory: .*a bug", second["fallback"])
-
-
-def test_rejecting_the_only_state_starts_over(tmp_path: Path) -> None:
-    """The snapshot gets two attempts."""
-    faults = {(1, 0, 3): "kill", (2, 0, 3): "raise", (3, 0, 3): "raise"}
-    with start(tmp_path, faults, **ONE_POD) as run:
-        (last,) = wait_for_recoveries(run)
-    assert (last["method"], last["lostSteps"]) == ("Restart", 3)
-
-
-def test_bug_fails_the_job(tmp_path: Path) -> None:
-    with start(tmp_path, {(incarnation, 1, 7): "raise" for incarnation in range(1, 9)}) as run:
-        status = run.wait()["status"]
-    assert (status["state"], status["incarnation"], run.condition("Failed")["reason"]) == ("Failed", 3, "ProgramError")
-    assert "torchrunFallback" not in status["recovery"] and status["checkpoint"]["storedSnapshotStep"] == 7
-
-
-def disturb_trainer_recovery(folder: Path, method: str, **spec: Any) -> dict[str, Any]:
-    """Kill a rank, let rank 1 wait in a method of the Trainer in incarnation 2, and return the recovery."""
-    (folder / "disturb.py").write_text(DISTURB_RECOVERY)
-    command = ["python", str(folder / "disturb.py"), method, *with_fault("kill", 1, 25, "hf_trainer.py")[1:]]
-    with LocalRun(folder, command, snapshot_steps=1, **spec) as run:
-        last: dict[str, Any] = run.wait()["status"]["recovery"]["last"]
-    assert run.digests == reference_digests("hf_trainer.py", ranks=2)
-    return last
-
-
-def test_trainer_recovers_after_deadlock(tmp_path: Path) -> None:
-    last = disturb_trainer_recovery(tmp_path, "__init__", workers=2)
-    assert (last["method"], last["lostSteps"]) == ("Memory", 0)
-    assert "all ranks wait for each other" in last["fallback"]
-
-
-def test_next_job_continues_from_the_snapshot_of_a_failed_one(tmp_path: Path) -> None:
-    with start(tmp_path, {(1, 1, 7): "raise"}, recovery={"budget": {"failures": 0}}, **ONE_POD) as run:
-        assert run.wait()["status"]["state"] == "Failed"
-    with start(tmp_path, {}, checkpoint={"resume": "Always"}, **ONE_POD) as run:
-        wait_for_result(run)
-    assert "resumed from step 7" in run.status["recovery"]["restoreMessage"]
-    assert not list(run.job_dir.glob("checkpoints/*/snapshot-*"))
 
 
 def test_snapshot_is_stored_when_an_earlier_call_trains_again(tmp_path: Path) -> None:

@@ -35,7 +35,6 @@ def start(folder: Path, mebibytes: int) -> Iterator[LocalRun]:
         subprocess.run(["umount", "--lazy", volume], check=True)
 
 
-@pytest.mark.more
 def test_job_fails_once_without_room(tmp_path: Path) -> None:
     with start(tmp_path, 10) as run:
         status = run.wait()["status"]

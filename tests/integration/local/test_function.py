@@ -38,7 +38,6 @@ def train(steps: int, path: str, *, is_distributed: bool = True) -> None:
         dist.destroy_process_group()
 
 
-@pytest.mark.more
 def test_function_trains_on_two_workers(tmp_path: Path) -> None:
     (tmp_path / SCRIPT_NAME).write_text(build_script(train, {"steps": 20, "path": "model.pt"}))
     with LocalRun(tmp_path, cli=["--workers", "2", "--", "python", SCRIPT_NAME], snapshot_steps=None) as run:

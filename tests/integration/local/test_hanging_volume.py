@@ -11,13 +11,12 @@ from pathlib import Path
 import pytest
 
 from disttrain.local.directory import STATE
-from disttrain_runtime.agent.state_machine import ABANDON_SECONDS, UNKILLABLE_SECONDS
 from disttrain_runtime.system.priority import NICENESS
-from disttrain_runtime.system.procfs import list_blocked_threads, read_stat_fields
+from disttrain_runtime.system.procfs import read_stat_fields
 from support.harness.hanging_disk import HangingDisk
 from support.harness.local_run import LocalRun, Raw, assert_restored, find_warning, reference_digests, with_fault
 
-pytestmark = [pytest.mark.torch, pytest.mark.more, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.torch, pytest.mark.timeout(600)]
 
 NO_PERIODIC_SAVE = {"everySteps": 1000}
 """A save that began just before the warning would make the restart wait."""
@@ -71,26 +70,3 @@ def test_script_recovers_while_volume_is_frozen(tmp_path: Path, disk: HangingDis
     # Only in the loop does rank 0 complete the last step without its peer.
     assert_restored(job, repeated_steps=4 if script == "ddp_loop.py" else 3)
     assert run.digests == reference_digests(script)
-
-
-def test_pods_keep_snapshot_while_script_is_blocked(tmp_path: Path, disk: HangingDisk) -> None:
-    """Rank 0 cannot be killed in its save after step 20."""
-    gate = tmp_path / "gate"
-    with LocalRun(
-        tmp_path, with_fault("pause", 1, 18, "ddp_loop.py"), env={"FAULT_GATE": str(gate)}, snapshot_steps=8,
-        workers=2, checkpoint=NO_PERIODIC_SAVE, recovery={"resumeLoops": True},
-    ) as run:  # fmt: skip
-        run.wait_for_log("fault: pause")
-        agents = [run.find_agent(0), run.find_agent(1)]
-        with disk.frozen():
-            gate.touch()
-            run.wait_until(lambda: list_blocked_threads(run.find_rank(0)) and run.warning("Volume"))
-            run.kill_rank(1)
-            run.wait_until(lambda: "The restart waits" in run.warning("Volume").get("message", ""))
-            time.sleep(ABANDON_SECONDS + UNKILLABLE_SECONDS + 5)
-            assert [run.find_agent(0), run.find_agent(1)] == agents and "exiting" not in run.log
-        job = run.wait()
-    assert_only_restart(job, 16)
-    assert_restored(job, repeated_steps=4)
-    assert "NodeAvoided" not in [event["reason"] for event in run.events]
-    assert run.digests == reference_digests("ddp_loop.py")

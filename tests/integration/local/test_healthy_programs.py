@@ -4,7 +4,7 @@ import pytest
 
 from support.harness.local_run import LocalRun
 
-pytestmark = [pytest.mark.torch, pytest.mark.more]
+pytestmark = pytest.mark.torch
 
 SET_UP = """
 import json, pathlib, torch

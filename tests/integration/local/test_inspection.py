@@ -59,14 +59,12 @@ def test_rank_at_a_breakpoint_is_found_and_continued(tmp_path: Path) -> None:
     assert run_cli(tmp_path, "logs", "./job", "--rank", "1", "--tail", "1") == "[rank 1] finished 7\n"
 
 
-@pytest.mark.more
 def test_local_run_answers_each_rank_from_its_input(tmp_path: Path) -> None:
     write_script(tmp_path, 8, after_step="if step == 5: breakpoint()")
     arguments = "run", "--local", "--workers", "2", "--resume-loops", "--", *COMMAND
     assert run_cli(tmp_path, *arguments, text="c\nc\n").count("finished 7") == 2
 
 
-@pytest.mark.more
 def test_breakpoint_in_a_loader_worker_is_no_hang_and_quit_is_final(tmp_path: Path) -> None:
     write_script(tmp_path, 20, load="if index == 12 and os.environ['RANK'] == '0': breakpoint()", workers=1)
     recovery = {"hangTimeoutSeconds": 5, "resumeLoops": True}
@@ -77,7 +75,6 @@ def test_breakpoint_in_a_loader_worker_is_no_hang_and_quit_is_final(tmp_path: Pa
     assert run.exit_code == 1 and job["status"]["incarnation"] == 1
 
 
-@pytest.mark.more
 def test_slow_loader_is_named_in_the_summary(tmp_path: Path) -> None:
     write_script(tmp_path, 130, load="time.sleep(0.2)")
     with LocalRun(tmp_path, COMMAND, snapshot_steps=None, **ONE_POD) as run:

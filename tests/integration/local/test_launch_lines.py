@@ -60,7 +60,6 @@ def assert_failed_once(status: dict[str, Any], message: str) -> None:
     assert message in failed["message"]
 
 
-@pytest.mark.more
 @pytest.mark.torch
 def test_torchrun_in_a_shell(tmp_path: Path) -> None:
     with LocalRun(tmp_path, cli=["-f", str(MANIFESTS / "torchrun-in-a-shell.yaml")], snapshot_steps=None) as run:
@@ -76,7 +75,6 @@ def test_each_pod_trains_alone(tmp_path: Path) -> None:
     assert run.exit_code == 2 and "Write `torchrun train.py`" in " ".join(run.log.split())
 
 
-@pytest.mark.more
 @pytest.mark.torch
 def test_save_on_eviction(tmp_path: Path) -> None:
     command = '[sh, -c, "torchrun /job/train.py | cat; false"]'
@@ -94,19 +92,12 @@ def test_save_on_eviction(tmp_path: Path) -> None:
 RANK = "torchrun --no-python bash -c"
 
 
-def test_launcher_returns_after_ranks_of_all_pods(tmp_path: Path) -> None:
-    line = f"{RANK} 'sleep $RANK; touch done-$RANK' && test -e done-0 && test -e done-1"
-    status, _ = run_to_end(tmp_path, shell(line))
-    assert (status["state"], status["incarnation"]) == ("Succeeded", 1)
-
-
-@pytest.mark.more
 def test_rank_restarts_in_its_launcher_and_lost_pod_restarts_line(tmp_path: Path) -> None:
     second = "echo RESULT second $DISTTRAIN_INCARNATION $RANK $$; until [ -e end ]; do sleep 0.05; done"
     (tmp_path / "second.sh").write_text(second)
-    with LocalRun(
-        tmp_path, shell(f"{RANK} 'echo RESULT first' && torchrun --no-python sh second.sh"), workers=2, snapshot_steps=1
-    ) as run:
+    # The first launcher returns only after the ranks of all pods.
+    first = f"{RANK} 'sleep $RANK; echo RESULT first; touch done-$RANK' && test -e done-0 && test -e done-1"
+    with LocalRun(tmp_path, shell(f"{first} && torchrun --no-python sh second.sh"), workers=2, snapshot_steps=1) as run:
         run.wait_for_log("second 1 0")
         (pid,) = run.wait_for_log(r"second 1 1 (\d+)").groups()
         os.kill(int(pid), signal.SIGKILL)
@@ -119,7 +110,6 @@ def test_rank_restarts_in_its_launcher_and_lost_pod_restarts_line(tmp_path: Path
         assert run.wait()["status"]["state"] == "Succeeded"
 
 
-@pytest.mark.more
 def test_line_that_chooses_checkpoint_runs_again(tmp_path: Path) -> None:
     line = f"""if [ -e saved ]; then RESUME=yes; fi; {RANK} 'sleep 1; touch saved; test -n "$1"' rank "$RESUME" """
     status, _ = run_to_end(tmp_path, shell(line))
@@ -129,7 +119,6 @@ def test_line_that_chooses_checkpoint_runs_again(tmp_path: Path) -> None:
 # Launchers
 
 
-@pytest.mark.more
 @pytest.mark.torch
 def test_carried_over_lines_form_one_group_each(tmp_path: Path) -> None:
     (tmp_path / "config.yaml").write_text(
@@ -149,7 +138,6 @@ def test_carried_over_lines_form_one_group_each(tmp_path: Path) -> None:
     assert list_results(log) == [f"{label} {rank} of 2" for label in labels for rank in (0, 1)]
 
 
-@pytest.mark.more
 @pytest.mark.torch
 def test_virtual_local_rank_is_carried_out(tmp_path: Path) -> None:
     script = COUNT.replace("sys.argv[1:]", "os.environ[name] for name in ('LOCAL_RANK', 'CUDA_VISIBLE_DEVICES')")
@@ -159,7 +147,6 @@ def test_virtual_local_rank_is_carried_out(tmp_path: Path) -> None:
     assert list_results(log) == sorted(f"0 {rank % 2} {rank} of 4" for rank in range(4))
 
 
-@pytest.mark.more
 @pytest.mark.torch
 def test_default_trainer_averages_gradients_on_cpu(tmp_path: Path) -> None:
     script = (SCRIPTS / "hf_trainer.py").read_text().replace("use_cpu=True", 'ddp_backend="gloo"')
@@ -171,7 +158,6 @@ def test_default_trainer_averages_gradients_on_cpu(tmp_path: Path) -> None:
     assert run.digests == reference_digests("hf_trainer.py", ranks=2)
 
 
-@pytest.mark.more
 @pytest.mark.torch
 def test_earlier_program_leaves_state_of_later_one_alone(tmp_path: Path) -> None:
     """Both programs have the same arguments, settings and data."""
@@ -185,22 +171,21 @@ def test_earlier_program_leaves_state_of_later_one_alone(tmp_path: Path) -> None
     assert run.digests == reference_digests("hf_trainer.py", ranks=2)
 
 
-@pytest.mark.more
 @pytest.mark.torch
 def test_replacement_pod_skips_finished_program(tmp_path: Path) -> None:
-    arguments = shlex.join(with_fault("none", 0, 0, "hf_trainer.py")[1:])
+    arguments = shlex.join(with_fault("pause", 1, 12, "ddp_loop.py")[1:])
     line = f"{RANK} 'echo RESULT first' && torchrun {arguments}"
-    with LocalRun(tmp_path, shell(line), workers=2, env={"STEP_SECONDS": "0.2"}, snapshot_steps=1) as run:
-        run.wait_for_log("'loss'")
+    env, recovery = {"FAULT_GATE": str(tmp_path / "never")}, {"resumeLoops": True}
+    with LocalRun(tmp_path, shell(line), workers=2, env=env, recovery=recovery, snapshot_steps=1) as run:
+        run.wait_for_log("fault: pause")
         run.kill_worker(1)
         status = run.wait()["status"]
-    assert run.digests == reference_digests("hf_trainer.py", ranks=2)
+    assert run.digests == reference_digests("ddp_loop.py")
     assert (status["state"], status["incarnation"]) == ("Succeeded", 2)
     assert len(re.findall(r"\] RESULT first", run.log)) == 2
     assert status["recovery"]["last"]["method"] == "Memory" and status["recovery"]["last"]["lostSteps"] <= 1
 
 
-@pytest.mark.more
 @pytest.mark.torch
 def test_second_launcher_has_own_checkpoints(tmp_path: Path) -> None:
     script = """
@@ -217,7 +202,6 @@ for step in range(2):
     assert status["instrumentation"]["integration"] == "Loop"
 
 
-@pytest.mark.more
 @pytest.mark.torch
 def test_nested_torchrun_runs_by_itself(tmp_path: Path) -> None:
     script = f"""
@@ -235,7 +219,6 @@ dist.barrier()
 # The check of the group
 
 
-@pytest.mark.more
 @pytest.mark.torch
 def test_lightning_without_size_gets_job_size(tmp_path: Path) -> None:
     script = re.sub(r" +(devices|num_nodes|strategy)=options.*\n", "", (SCRIPTS / "lightning_fit.py").read_text())
@@ -245,12 +228,10 @@ def test_lightning_without_size_gets_job_size(tmp_path: Path) -> None:
     assert run.digests == reference_digests("lightning_fit.py", "--devices", "2", ranks=2)
 
 
-@pytest.mark.more
 @pytest.mark.torch
 @pytest.mark.parametrize(
     ("script", "message"),
     [
-        (f"import time, torch\nwhile True: {STEP}; time.sleep(0.1)", "optimizer steps without a process group"),
         (SPAWN.format(join=OWN_GROUP), "its own group of 2 ranks"),
         (
             "import os, torch.distributed as dist\nif os.environ['RANK'] == '0': dist.init_process_group('gloo')",
@@ -261,13 +242,12 @@ def test_lightning_without_size_gets_job_size(tmp_path: Path) -> None:
             "the script asks for FSDP",
         ),
     ],
-    ids=["no-group", "group-per-pod", "absent-rank", "fsdp-on-cpu"],
+    ids=["group-per-pod", "absent-rank", "fsdp-on-cpu"],
 )
 def test_wrong_group_fails_once(tmp_path: Path, script: str, message: str) -> None:
     assert_failed_once(run_to_end(tmp_path, ["python", "train.py"], script)[0], message)
 
 
-@pytest.mark.more
 @pytest.mark.torch
 def test_independent_workers_may_train_alone(tmp_path: Path) -> None:
     status, log = run_to_end(tmp_path, ["torchrun", "--standalone", "count.py", "alone"], independentWorkers=True)

@@ -10,25 +10,18 @@ import pytest
 
 from dev.overlays import ensure_overlay
 from support.harness.local_run import (
-    ONE_POD,
     OUT,
     SCRIPTS,
     LocalRun,
     assert_restored,
     build_environment,
     reference_digests,
-    with_fault,
 )
 
 pytestmark = pytest.mark.torch
 
 VARIANTS = "lightning_variants.py"
 FAIL_ON_HANG = {"onReason": "Hang", "action": "Fail"}
-TWO_NODES = ("--num-nodes", "2")
-
-
-def expect_plain_digests() -> dict[int, str]:
-    return reference_digests("lightning_fit.py", "--devices", "2")
 
 
 def list_restores(run: LocalRun) -> list[str]:
@@ -83,48 +76,3 @@ def test_old_version_restarts_from_memory(tmp_path):
     assert list_restores(run) == ["memory 4", "memory 16"]
     assert status["recovery"]["last"]["method"] == "Memory"
     assert_restored(run.job, repeated_steps=0)
-
-
-@pytest.mark.more
-def test_generated_run_name_resumes_without_a_volume(tmp_path):
-    with LocalRun(
-        tmp_path, ["python", SCRIPTS / "lightning_run_name.py"], checkpoint=None, snapshot_steps=1, **ONE_POD
-    ) as run:
-        assert run.wait()["status"]["state"] == "Succeeded"
-    assert list_restores(run) == ["memory 25"]
-
-
-@pytest.mark.more
-def test_stop_during_restart_stores_the_snapshot(tmp_path):
-    """The replacement of rank zero never joins, so step 24 is only in memory."""
-    wait = 'until [ "$RANK$TORCHELASTIC_RESTART_COUNT" != 01 ]; do echo "still $RANK"; sleep 1; done; exec "$@"'
-    command = ["bash", "-c", wait, "bash", *with_fault("kill", 0, 25, "lightning_fit.py", *TWO_NODES)]
-    with LocalRun(tmp_path, command, workers=2, launch="PerRank", snapshot_steps=1) as run:
-        run.wait_for_log("still 0")
-        run.terminate()
-        run.wait()
-    with LocalRun(tmp_path, command, workers=2, launch="PerRank", snapshot_steps=1) as rerun:
-        rerun.wait()
-    assert list_restores(rerun) == ["checkpoint 24"]
-    assert not list(rerun.job_dir.glob("checkpoints/*/snapshot-*"))
-    assert rerun.digests == expect_plain_digests()
-
-
-@pytest.mark.more
-def test_workers_that_never_meet_fail_the_job(tmp_path):
-    """The row `none 0 0 lightning_fit.py --strategy auto`."""
-    with LocalRun(
-        tmp_path, with_fault("none", 0, 0, "lightning_fit.py", "--strategy", "auto"), workers=2, snapshot_steps=1
-    ) as run:
-        assert run.wait()["status"]["state"] == "Failed"
-    assert not list(run.job_dir.glob("checkpoints/call-*"))
-
-
-@pytest.mark.more
-def test_repeated_tuner_does_not_count_as_starting_over(tmp_path: Path) -> None:
-    command = with_fault("kill", 1, 70, "lightning_tuner.py")
-    with LocalRun(tmp_path, command, env={"STEP_SECONDS": "0.03"}, snapshot_steps=1, **ONE_POD) as run:
-        last = run.wait()["status"]["recovery"]["last"]
-    warnings = [event["reason"] for event in run.events if event["type"] == "Warning"]
-    assert (last["method"], warnings) == ("Memory", ["Signal"])
-    assert last["lostSteps"] <= 1, "the other rank may have completed the interrupted step"

@@ -33,18 +33,9 @@ def list_restores(recoveries: list[dict[str, Any]]) -> list[tuple[str, int]]:
     return [(each["method"], each["restoredStep"]) for each in recoveries]
 
 
-@pytest.mark.more
-def test_drain_and_killed_rank(tmp_path: Path) -> None:
-    """The sanity check leaves FSDP2's root gathered before each restore."""
-    drain, kill = recover(tmp_path, "1:0:6:drain 2:1:18:rank", repeated_steps=2 + 3)  # A drain makes two more steps.
-    assert (drain["method"], drain["lostSteps"]) == ("Memory", 0)
-    assert list_restores([kill]) == [("Memory", 15)]
-    with pytest.raises(BadInput, match="format of Lightning"):
-        export_model(FolderSource(tmp_path / "job"), tmp_path / "model")
-
-
-@pytest.mark.more
 def test_loss_of_all_pods_and_of_one(tmp_path: Path) -> None:
     arguments = ("--tensor=2", "--one-file", "--loader-workers=1")
     recoveries = recover(tmp_path, "1:all:13:pod 2:0:18:pod", *arguments, repeated_steps=3 + 3)
     assert list_restores(recoveries) == [("Checkpoint", 10), ("Memory", 15)]
+    with pytest.raises(BadInput, match="format of Lightning"):
+        export_model(FolderSource(tmp_path / "job"), tmp_path / "model")

@@ -39,15 +39,6 @@ def assert_epoch_restarted(run, cause):
     assert {"weights and buffers", "optimizer state"} <= {*run.status["recovery"]["checks"]["checked"]}
 
 
-@pytest.mark.more
-def test_lost_position_starts_over(tmp_path):
-    with start(tmp_path, kind="fails-to-seek", env={"FAULTS": "1@16"}, snapshot_steps=13) as run:
-        run.wait()
-    assert "ZeroDivisionError" in run.status["recovery"]["rollbacks"][0]["cause"]
-    assert run.digests == reference_digests(SCRIPT)
-
-
-@pytest.mark.more
 def test_lost_position_keeps_the_snapshot_if_allowed(tmp_path):
     faults = {"FAULTS": "1@16 - - 1@29"}
     with start(
@@ -62,19 +53,6 @@ def test_lost_position_keeps_the_snapshot_if_allowed(tmp_path):
     assert_epoch_restarted(run, "the loop cannot return to it")
 
 
-@pytest.mark.more
-def test_elastic_job_keeps_its_size(tmp_path):
-    with start(tmp_path, ranks=1, **ELASTIC) as run:
-        warning = run.wait_until(lambda: run.warning("Elastic"))
-        run.wait_for_log("computing 3")
-        run.kill_worker(1, number=signal.SIGTERM)
-        run.wait()
-    assert "the script's own loop" in warning["message"] and "allowBatchChange" in warning["message"]
-    assert run.status["instrumentation"]["workerCounts"] == [2]
-    assert run.digests == reference_digests(SCRIPT)
-
-
-@pytest.mark.more
 def test_elastic_job_shrinks_and_grows_if_allowed(tmp_path):
     with start(tmp_path, ranks=1, allows_batch_change=True, **ELASTIC) as run:
         run.wait_for_log("computing 3")

@@ -48,12 +48,11 @@ def assert_exact(run, kind, *, repeated_steps, ranks=2):
 def test_error_deadlock_and_lost_pod_recover_from_memory(tmp_path):
     """The ranks have different weights by the time that a pod is lost."""
     faults = "raise@8 deadlock@13 pod@19"
-    run = run_loop(tmp_path, "local_steps", faults, 5, recovery={"hangTimeoutSeconds": 10}, workers=2)
+    run = run_loop(tmp_path, "local_steps", faults, 5, recovery={"hangTimeoutSeconds": 5}, workers=2)
     assert list_restores(run) == [("memory", 5), ("memory", 10), ("memory", 15)]
     assert_exact(run, "local_steps", repeated_steps=2 + 2 + 3)
 
 
-@pytest.mark.more
 def test_unseeded_frozen_layer_of_one_rank_falls_back_once(tmp_path):
     run = run_loop(tmp_path, "frozen", "kill@9", 5, workers=1, checkpoint={"everySteps": 6, "async": False})
     assert list_restores(run)[-1] == ("volume", 6) and "frozen weights" in run.status["recovery"]["last"]["fallback"]

@@ -82,7 +82,6 @@ def write_script(folder, text):
     return folder / "train.py"
 
 
-@pytest.mark.more
 def test_loop_saves_on_sigterm_and_is_not_repeated(tmp_path):
     """`-B` rules out the fork server, so the interpreter itself would run the script."""
     script = write_script(tmp_path, WITH_METRICS)
@@ -113,7 +112,6 @@ list(map(update, range(30)))
 """
 
 
-@pytest.mark.more
 def test_loop_that_is_not_found_is_named_early(tmp_path):
     command, recovery = ["python", write_script(tmp_path, OWN_OPTIMIZER)], {"resumeLoops": True, "requireExact": True}
     with LocalRun(tmp_path, command, workers=1, recovery=recovery, snapshot_steps=1) as run:
@@ -160,7 +158,6 @@ def run_unseeded(folder):
     return run
 
 
-@pytest.mark.more
 def test_script_resumes_by_itself_if_its_data_has_no_seed(tmp_path):
     run = run_unseeded(tmp_path)
     last = run.status["recovery"]["last"]

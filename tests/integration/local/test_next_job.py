@@ -8,7 +8,6 @@ from pathlib import Path
 
 import pytest
 
-from support.cases import more
 from support.harness.local_run import LocalRun
 
 pytestmark = pytest.mark.torch
@@ -53,7 +52,7 @@ def summarize(run: LocalRun) -> tuple[int, int, float]:
     return int(saves), run.log.count("trained a step"), float(slope)
 
 
-@pytest.mark.parametrize("storage", ["volume", *more("--storage", "--checkpoint-remote")])
+@pytest.mark.parametrize("storage", ["volume", "--storage", "--checkpoint-remote"])
 def test_job_after_a_success_trains_again(tmp_path: Path, storage: str) -> None:
     options = [] if storage == "volume" else [storage, f"file://{tmp_path}/bucket"]
     first = run_job(tmp_path, 1, *options)
@@ -65,21 +64,15 @@ def test_job_after_a_success_trains_again(tmp_path: Path, storage: str) -> None:
     assert summarize(second) == (int(has_volume), 12, 2)
     assert second.condition("Succeeded")["reason"] == "WorkersFinished" and not second.condition("Degraded")
     assert len({re.search(r"order: (\w+)", run.log)[1] for run in (first, second)}) == 1
-    if storage == "volume":
-        assert list(second.job_dir.glob("previous/before-*/checkpoints/call-0001/step-00000012"))
+    if storage != "volume":
+        return
+    job_dir = second.job_dir
+    assert list(job_dir.glob("previous/before-*/checkpoints/call-0001/step-00000012"))
 
+    assert summarize(run_job(tmp_path, 2, "--checkpoint-resume", "IfUnchanged")) == (1, 0, 2)
 
-@pytest.mark.more
-def test_resume_continues_a_job_that_has_succeeded(tmp_path: Path) -> None:
-    run_job(tmp_path, 1)
-    assert summarize(run_job(tmp_path, 1, "--checkpoint-resume", "IfUnchanged")) == (1, 0, 1)
-
-
-@pytest.mark.more
-def test_fresh_start_sets_only_the_saves_aside(tmp_path: Path) -> None:
-    job_dir = run_job(tmp_path, 1).job_dir
     (job_dir / "data.pt").write_text("the user's")
-    assert summarize(run_job(tmp_path, 2, "--fresh")) == (0, 12, 2)
+    assert summarize(run_job(tmp_path, 3, "--fresh")) == (0, 12, 3)
     assert (job_dir / "data.pt").exists() and list(job_dir.glob("previous/files-before-*/out/last/model.pt"))
 
 

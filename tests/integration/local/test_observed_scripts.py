@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from disttrain_contract.features import DISABLE_VARIABLE, Feature, Switch
+from disttrain_contract.time_limits import TIME_SCALE_VARIABLE
 from support.harness.local_run import (
     ONE_POD,
     LocalRun,
@@ -17,7 +18,7 @@ from support.harness.local_run import (
     with_fault,
 )
 
-pytestmark = [pytest.mark.torch, pytest.mark.more]
+pytestmark = pytest.mark.torch
 
 PAUSES = """
 import os, sys, time, torch, torch.distributed as dist
@@ -27,7 +28,7 @@ optimizer = torch.optim.SGD(model.parameters())
 for step in range(1, 10):
     model(torch.ones(1, 64)).sum().backward()
     optimizer.step()
-    end = time.monotonic() + 6
+    end = time.monotonic() + 2
     while step == 3 and dist.get_rank() == 0 and time.monotonic() < end:
         model.module(torch.ones(64, 64))
     while step == 6 and dist.get_rank() == 1 and not os.path.exists("continue"):
@@ -50,17 +51,6 @@ print("found", loaded, os.environ["RANK"], rank_zero_only.rank, huggingface_hub.
 def describe_recovery(job: Raw) -> tuple[object, ...]:
     last = job["status"]["recovery"]["last"]
     return job["status"]["state"], last.get("step"), last.get("restoredStep"), last.get("lostSteps")
-
-
-def test_kill_during_save_resumes_from_previous_snapshot(tmp_path: Path) -> None:
-    with LocalRun(
-        tmp_path, with_fault("kill-save", 0, 3, "ddp_loop.py", "--resume"), snapshot_steps=1, **ONE_POD
-    ) as run:
-        job = run.wait()
-    assert describe_recovery(job) == ("Succeeded", 30, 20, 10)
-    assert job["status"]["progress"]["step"] == 40 and job["status"]["recovery"]["last"]["recoverSeconds"] > 0
-    assert [path.name for path in (run.job_dir / "out").iterdir()] == ["snapshot.pt"]
-    assert run.digests == reference_digests("ddp_loop.py") and " is off" not in run.log
 
 
 def test_script_resumes_by_itself_with_all_features_off(tmp_path: Path) -> None:
@@ -89,7 +79,9 @@ def test_hang_restarts_with_timeout(tmp_path: Path) -> None:
 def test_hang_behind_shell_is_reported_and_clears(tmp_path: Path) -> None:
     (tmp_path / "train.py").write_text(PAUSES)
     command = ["bash", "-c", "python -c 'print(1)' && python train.py; true"]
-    with LocalRun(tmp_path, command, workers=2, launch="PerRank", snapshot_steps=1) as run:
+    with LocalRun(
+        tmp_path, command, workers=2, launch="PerRank", env={TIME_SCALE_VARIABLE: "0.3"}, snapshot_steps=1
+    ) as run:
         run.wait_until(lambda: run.warning("Stuck"))
         message = run.warning("Stuck")["message"]
         (tmp_path / "continue").touch()

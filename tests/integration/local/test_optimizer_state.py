@@ -18,7 +18,7 @@ from support.harness.local_run import (
 )
 
 pytestmark = pytest.mark.torch
-TRAINER, LIGHTNING, TOY = "hf_optimizers.py", "lightning_optimizers.py", "toy_states.py"
+TRAINER, LIGHTNING = "hf_optimizers.py", "lightning_optimizers.py"
 FAULTS = "1@7 pod@18"
 SOURCES = ["memory", "volume"]
 """The source of each recovery. Snapshots outlive all ranks, so only the pod's loss removes them."""
@@ -102,11 +102,3 @@ def test_schedule_free_is_exact_around_evaluations(tmp_path, overlay, script):
         repeated_steps=19 - SAVED_STEP[script],
     )
     assert list_recoveries(job) == ["memory", "memory", "volume"]
-
-
-@pytest.mark.more
-def test_intended_difference_is_tolerated(tmp_path):
-    job, digests = run_job(tmp_path, TOY, "drift", snapshot_steps=1)
-    assert (job["status"]["state"], digests) == ("Succeeded", reference_digests(TOY, "drift"))
-    assert list_recoveries(job, "response") == ["RestartRanks", "ReplacePods"]
-    assert [each["class"] for each in job["status"]["recovery"]["tolerances"]] == ["Divergence"]

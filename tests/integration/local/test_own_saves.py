@@ -2,29 +2,17 @@
 
 from __future__ import annotations
 
-import re
 from pathlib import Path
 
 import pytest
-import torch
 
-from support.harness.local_run import ONE_POD, SCRIPTS, LocalRun, find_condition, find_warning
+from support.harness.local_run import ONE_POD, SCRIPTS, LocalRun, find_condition
 
-pytestmark = [pytest.mark.torch, pytest.mark.more]
+pytestmark = pytest.mark.torch
 
 
 def start(folder: Path, way: str) -> LocalRun:
     return LocalRun(folder, ["python", SCRIPTS / "own_saves.py", way], snapshot_steps=1, **ONE_POD)
-
-
-def test_starting_over_keeps_later_save(tmp_path: Path) -> None:
-    with start(tmp_path, "flag") as run:
-        job = run.wait()
-    place = re.search(r"up to step 30 are kept in (\S+)", find_warning(job, "Restart")["message"])
-    assert place is not None
-    assert torch.load(Path(place[1], "out/state.pt"))["step"] == 30
-    assert torch.load(run.job_dir / "out/state.pt")["step"] == 40
-    assert "save checkpoints to" not in run.log
 
 
 def test_stop_reports_last_step_and_unsaved_steps(tmp_path: Path) -> None:

@@ -11,7 +11,7 @@ pytest.importorskip("torch")
 from disttrain_runtime.rank.runtime import LOST_PEER_MESSAGE
 from support.harness.local_run import ONE_POD, LocalRun, with_fault
 
-pytestmark = [pytest.mark.torch, pytest.mark.more]
+pytestmark = pytest.mark.torch
 
 
 def test_peer_prints_no_traceback(tmp_path):

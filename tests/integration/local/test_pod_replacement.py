@@ -12,7 +12,6 @@ pytestmark = [pytest.mark.torch, pytest.mark.timeout(600)]
 SCRIPT = "loop_with_dead_mount.py"
 
 
-@pytest.mark.more
 def test_snapshot_survives_replacement_of_all_pods_without_volume(tmp_path: Path) -> None:
     pod = {"name": "POD", "valueFrom": {"fieldRef": {"fieldPath": "metadata.uid"}}}
     with LocalRun(

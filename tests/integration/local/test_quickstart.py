@@ -12,7 +12,6 @@ from support.harness.local_run import build_environment
 pytestmark = pytest.mark.torch
 
 
-@pytest.mark.more
 def test_quickstart_without_cluster(tmp_path: Path) -> None:
     quickstart = Reader(QUICKSTART, tmp_path, build_environment({}))
     quickstart.run("local")

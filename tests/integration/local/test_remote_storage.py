@@ -82,7 +82,6 @@ def list_copies(url: str) -> list[int]:
     return list_remote_steps(connect(f"{url}/{namespaces[0]}/job")) if namespaces else []
 
 
-@pytest.mark.more
 def test_outages_at_start_and_end_use_no_budget(tmp_path: Path, server: S3Server, url: str) -> None:
     def end_outage(waiting: str, failure: str) -> None:
         run.wait_until(lambda: waiting in run.warning("RemoteCopy").get("message", ""))
@@ -104,7 +103,6 @@ def test_outages_at_start_and_end_use_no_budget(tmp_path: Path, server: S3Server
     assert f"step 20 is at {url}" in " ".join(run.log.split())
 
 
-@pytest.mark.more
 def test_waiting_job_can_be_stopped(tmp_path: Path, url: str) -> None:
     with start(tmp_path, url, AWS_ENDPOINT_URL="http://127.0.0.1:1") as run:
         run.wait_for_log("waiting for remote storage")
@@ -113,7 +111,6 @@ def test_waiting_job_can_be_stopped(tmp_path: Path, url: str) -> None:
     assert "SIGKILL" not in run.log
 
 
-@pytest.mark.more
 def test_missing_google_credentials_fail_once(tmp_path: Path) -> None:
     env = {"GCE_METADATA_HOST": "127.0.0.1:1", "GCE_METADATA_IP": "127.0.0.1:1", "HOME": str(tmp_path)}
     with start(tmp_path, "gs://ckpt/x", **env) as run:
@@ -138,7 +135,6 @@ trainer.save_model()
 """
 
 
-@pytest.mark.more
 def test_expired_credentials_lose_nothing(tmp_path: Path, server: S3Server) -> None:
     env = server.env | NO_PATIENCE
     profile = "[default]\naws_access_key_id={}\naws_secret_access_key={}\n"
@@ -177,7 +173,6 @@ def test_expired_credentials_lose_nothing(tmp_path: Path, server: S3Server) -> N
         assert (run.job_dir / "out/model.safetensors").exists()
 
 
-@pytest.mark.more
 def test_each_output_directory_has_its_own_copies(tmp_path: Path, url: str) -> None:
     (tmp_path / "train.py").write_text(TASK)
     for directory, trains in (("runs/a", True), ("runs/b", True), ("elsewhere/a", False)):
@@ -188,7 +183,6 @@ def test_each_output_directory_has_its_own_copies(tmp_path: Path, url: str) -> N
         assert ("begins at step 0" in run.log) is trains
 
 
-@pytest.mark.more
 @pytest.mark.skipif(os.geteuid() != 0 or not Path("/dev/fuse").exists(), reason="mounting needs root and FUSE")
 def test_mounted_bucket_is_refused(tmp_path: Path, server: S3Server) -> None:
     mount = tmp_path / "job"

@@ -11,7 +11,7 @@ import pytest
 
 from dev.overlays import ensure_overlay
 from support.harness.local_run import ONE_POD, SCRIPTS, LocalRun, build_environment
-from support.harness.script_job import ScriptJob, write_earlier
+from support.harness.script_job import write_earlier
 from support.written_files import STEPS, assert_written_files, read_events
 
 pytestmark = pytest.mark.torch
@@ -69,26 +69,19 @@ def assert_files(run, restores):
     assert_written_files(run.job_dir)
 
 
-def test_recoveries_from_memory(tmp_path):
-    with start(tmp_path, "loop", "kill@9 kill@14", **ONE_POD) as run:
-        assert_files(run, "memory@5 memory@10")
-
-
 def test_buffered_log_of_several_ranks_has_each_row_once(tmp_path):
     write_earlier(tmp_path / "train.py", SHARED_LOG)
-    job = ScriptJob(tmp_path, ["python", "train.py"], resume_loops=True, snapshot_every_steps=4).run(failures=1)
-    assert job.restores == ["memory 8"]
+    with LocalRun(tmp_path, ["python", "train.py"], recovery={"resumeLoops": True}, snapshot_steps=4, **ONE_POD) as run:
+        assert run.wait()["status"]["recovery"]["last"]["restoredStep"] == 8
     expected = sorted(f"{step}:{rank}" for step in range(12) for rank in range(2))
     assert sorted((tmp_path / "seen-0").read_text().split()) == expected
 
 
-@pytest.mark.more
 def test_new_pod(tmp_path):
     with start(tmp_path, "task", "pod@9", workers=2) as run:
         assert_files(run, "memory@5")
 
 
-@pytest.mark.more
 def test_offline_trackers_keep_their_rows(tmp_path):
     env = {
         "TRACKERS": "1",

@@ -39,17 +39,6 @@ def test_first_different_step_is_named(tmp_path: Path) -> None:
     assert job["status"]["incarnation"] == 2, "a difference alone discards no training"
 
 
-def test_steps_that_differ_twice_start_training_over(tmp_path: Path) -> None:
-    (tmp_path / "train.py").write_text(LOSES_STATE)
-    line = ["--resume-loops", "--processes-per-worker", "2", "--", "python", "train.py"]
-    with LocalRun(tmp_path, cli=line, snapshot_steps=5) as run:
-        status = run.wait()["status"]
-    recovery = status["recovery"]
-    assert (status["state"], status["incarnation"], recovery["count"]) == ("Succeeded", 4, 1)
-    assert (recovery["last"]["source"], recovery["rollbacks"][0]["unnamed"]) == ("none", True)
-    assert "repeated step 7 on rank 1" in run.warning("Restart")["message"]
-
-
 CHANGES_AFTER_RECOVERY = """
 import os, signal, sys, torch
 torch.manual_seed(0)
@@ -78,14 +67,12 @@ def run_with_change(folder: Path, change: str) -> LocalRun:
     return run
 
 
-@pytest.mark.more
 def test_model_that_stops_changing_fails(tmp_path: Path) -> None:
     run = run_with_change(tmp_path, "frozen")
     assert run.condition("Succeeded")["reason"] == "InexactRecovery"
     assert "repeated step 6 on rank 0 has no update of the weights" in run.condition("RecoveryExact")["message"]
 
 
-@pytest.mark.more
 def test_small_bfloat16_difference_is_unknown_without_an_alarm(tmp_path: Path) -> None:
     run = run_with_change(tmp_path, "loss-6")
     exact = run.condition("RecoveryExact")

@@ -64,7 +64,6 @@ def test_killed_agent_is_replaced(tmp_path: Path) -> None:
     assert list_alive(processes) == []
 
 
-@pytest.mark.more
 def test_defaults_and_user_environment(tmp_path: Path) -> None:
     script = 'echo "$RANK/$WORLD_SIZE $HOME $PWD $A $0"'
     options = ("--workers", "2", "--processes-per-worker", "2", "--env", "A=b")
@@ -76,7 +75,6 @@ def test_defaults_and_user_environment(tmp_path: Path) -> None:
     assert not re.search("(?i)error|warn|not connected|failed|refused", result.stdout + result.stderr)
 
 
-@pytest.mark.more
 def test_failed_job_exits_with_1(tmp_path: Path) -> None:
     rules = [{"onExitCodes": [5], "action": "Fail"}]
     with LocalRun(tmp_path, ["bash", "-c", "exit 5"], recovery={"rules": rules}, snapshot_steps=1) as run:
@@ -85,7 +83,6 @@ def test_failed_job_exits_with_1(tmp_path: Path) -> None:
     assert "job Failed" in run.log
 
 
-@pytest.mark.more
 @pytest.mark.parametrize(("number", "code"), [(signal.SIGINT, 130), (signal.SIGTERM, 143)])
 def test_signal_lets_the_ranks_save(tmp_path: Path, number: int, code: int) -> None:
     script = f"trap 'sleep 0.5; touch saved-$RANK; exit' TERM; {WAIT}"
@@ -98,7 +95,6 @@ def test_signal_lets_the_ranks_save(tmp_path: Path, number: int, code: int) -> N
     assert f"to continue: disttrain run --local --output-dir {run.job_dir} " in run.log
 
 
-@pytest.mark.more
 def test_second_interrupt_kills(tmp_path: Path) -> None:
     template = {"terminationGracePeriodSeconds": 3600}
     with LocalRun(
@@ -118,7 +114,6 @@ def test_second_interrupt_kills(tmp_path: Path) -> None:
     assert list_alive(processes) == []
 
 
-@pytest.mark.more
 def test_killed_shim_and_cli_leave_no_process(tmp_path: Path) -> None:
     with LocalRun(tmp_path, ["bash", "-c", DAEMON + WAIT], workers=2, snapshot_steps=1) as run:
         wait_for_ranks(run)
@@ -135,7 +130,6 @@ def test_killed_shim_and_cli_leave_no_process(tmp_path: Path) -> None:
         assert list_alive(processes) == []
 
 
-@pytest.mark.more
 def test_concurrent_runs_are_separate(tmp_path: Path) -> None:
     async def connect_without_token(port: int) -> None:
         await connect(
@@ -159,7 +153,6 @@ def test_concurrent_runs_are_separate(tmp_path: Path) -> None:
             asyncio.run(connect_without_token(server.laddr.port))
 
 
-@pytest.mark.more
 def test_job_file_with_config_map(tmp_path: Path) -> None:
     files = {"kind": "ConfigMap", "metadata": {"name": "code"}, "data": {"run.sh": "cat /job/text", "text": "hello\n"}}
     volumes = [{"name": "code", "configMap": {"name": "code"}}]
@@ -178,7 +171,6 @@ def test_job_file_with_config_map(tmp_path: Path) -> None:
     assert not list(tmp_path.rglob("run.sh"))
 
 
-@pytest.mark.more
 @pytest.mark.torch
 @pytest.mark.parametrize("has_torch", [True, False])
 def test_python_on_the_path_is_used_if_it_has_torch(tmp_path: Path, has_torch: bool) -> None:
@@ -206,7 +198,6 @@ def build(steps: int = 3) -> Task:
 """
 
 
-@pytest.mark.more
 @pytest.mark.torch
 def test_rerun_resumes_only_the_same_task(tmp_path: Path) -> None:
     (tmp_path / "tiny.py").write_text(TASK)

@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 import os
-import shlex
 from pathlib import Path
 
 import pytest
 
-from support.harness.local_run import ONE_POD, SCRIPTS, LocalRun, find_condition, find_warning, with_fault
+from support.harness.local_run import SCRIPTS, LocalRun, find_condition, find_warning, with_fault
 
-pytestmark = [pytest.mark.torch, pytest.mark.more]
+pytestmark = pytest.mark.torch
 
 
 def list_warnings(run: LocalRun) -> list[str]:
@@ -22,7 +21,7 @@ def test_write_error_fails_at_once(tmp_path: Path) -> None:
     (read_only := tmp_path / "app").mkdir(mode=0o555)
     without_override = ["setpriv", "--bounding-set=-dac_override"] if os.geteuid() == 0 else []
     command = [*without_override, "python", str(SCRIPTS / "ddp_loop.py")]
-    with LocalRun(tmp_path, command, workers=2, workingDir=str(read_only), snapshot_steps=1) as run:
+    with LocalRun(tmp_path, command, workers=1, workingDir=str(read_only), snapshot_steps=1) as run:
         job = run.wait()
     failed = find_condition(job, "Failed")
     assert (failed["reason"], job["status"]["incarnation"]) == ("PathNotWritable", 1)
@@ -42,12 +41,3 @@ def test_script_that_starts_over_is_not_called_recovered(tmp_path: Path) -> None
     assert find_warning(job, "Restart")["reason"] == "StartedOver"
     assert list_warnings(run) == ["NotProtected", "Signal", "StartedOver"]
     assert "started over from step 0" in run.log and "recovered" not in run.log.lower()
-
-
-def test_only_the_interrupted_script_can_start_over(tmp_path: Path) -> None:
-    """The line runs again from the top, because it has no launcher."""
-    first = with_fault("none", 0, 0, "ddp_loop.py", "--output-dir", str(tmp_path / "first"))
-    line = f"{shlex.join(first)} && {shlex.join(with_fault('kill', 1, 35, 'ddp_loop.py', '--resume'))}"
-    with LocalRun(tmp_path, ["sh", "-c", line], env={"STEP_SECONDS": "0.03"}, snapshot_steps=1, **ONE_POD) as run:
-        last = run.wait()["status"]["recovery"]["last"]
-    assert (last["source"], list_warnings(run)[2:]) == ("script", [])

@@ -27,9 +27,7 @@ def draw_secrets(seed: str) -> dict[str, str]:
     return weak | {"token": "hf" + "_" + "".join(generator.choices(string.ascii_letters, k=34))}
 
 
-@pytest.mark.parametrize(
-    "client", ["trainer", *(pytest.param(c, marks=pytest.mark.more) for c in ("lightning", "loop", "protect", "task"))]
-)
+@pytest.mark.parametrize("client", ["trainer", "lightning", "loop", "protect", "task"])
 def test_no_secret_is_stored_or_reported(tmp_path: Path, client: str) -> None:
     secrets = draw_secrets(client)
     shutil.copy(SCRIPTS / "with_secrets.py", tmp_path)

@@ -21,7 +21,6 @@ def list_draws(run):
     return set(re.findall(r"rank \d has drawn (.*)", run.log))
 
 
-@pytest.mark.more
 def test_new_pod_gets_same_split(tmp_path):
     # Without a volume, the new pod does not know which folders are the job's own.
     out = "out-$(RANK)"

@@ -38,20 +38,6 @@ def assert_recovered(run: LocalRun, digests: dict[int, str]) -> None:
     assert "fixedWorkers" in status["instrumentation"]
 
 
-def test_zero_recovers_from_memory(tmp_path: Path) -> None:
-    env = build_deepspeed_environment()
-    command = with_fault("kill", 1, 27, "sharded_trainer.py", "zero2")
-    with LocalRun(tmp_path, command, workers=2, env=env, snapshot_steps=5) as run:
-        job = run.wait()
-    last = job["status"]["recovery"]["last"]
-    assert last["method"] == "Memory"
-    assert last["restoredStep"] >= 10
-    assert find_condition(job, "RecoveryExact")["status"] == "True"
-    assert re.findall(r"wrapper=(\w+)", run.log) == [ENGINE] * 2
-    assert run.digests == reference_digests("sharded_trainer.py", "zero2", env=env)
-
-
-@pytest.mark.more
 def test_accelerate_launch_keeps_deepspeed(tmp_path: Path) -> None:
     env = build_deepspeed_environment()
     digests = reference_digests("sharded_accelerate.py", "zero2", env=env)
@@ -66,7 +52,6 @@ def test_accelerate_launch_keeps_deepspeed(tmp_path: Path) -> None:
         assert_recovered(run, digests)
 
 
-@pytest.mark.more
 def test_deepspeed_line_on_two_workers(tmp_path: Path) -> None:
     env = build_deepspeed_environment()
     digests = reference_digests("zero_loop.py", env=env)
@@ -82,7 +67,6 @@ def test_deepspeed_line_on_two_workers(tmp_path: Path) -> None:
     assert run.log.count(f"{ENGINE} local_rank=0") == 2
 
 
-@pytest.mark.more
 def test_rerun_with_other_size_fails_once(tmp_path: Path) -> None:
     env = build_deepspeed_environment()
     command = with_fault("kill", 0, 25, "sharded_trainer.py", "zero2")

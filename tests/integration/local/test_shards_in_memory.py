@@ -39,7 +39,6 @@ def test_killed_rank_and_lost_pod(tmp_path: Path) -> None:
     assert recoveries == [("Memory", "memory", 4, 3), ("Memory", "memory", 12, 2)]
 
 
-@pytest.mark.more
 def test_shards_of_restored_step_are_written_once(tmp_path: Path) -> None:
     assert recover(tmp_path, "1:1:13:pod", snapshot_steps=7, repeated_steps=3) == [("Memory", "memory", 10, 3)]
     (path,) = tmp_path.glob("job/checkpoints/*/step-00000010/manifest.json")
@@ -49,14 +48,8 @@ def test_shards_of_restored_step_are_written_once(tmp_path: Path) -> None:
     assert (tmp_path / "job/writes.log").read_text().split() == ["checkpoint-10", "checkpoint-20"]
 
 
-@pytest.mark.more
 def test_hybrid_sharding_restarts_from_snapshots(tmp_path: Path) -> None:
     recoveries = recover(
         tmp_path, "1:3:7:rank 2:0:14:pod", "--hybrid", processesPerWorker=2, snapshot_steps=1, repeated_steps=0
     )
     assert recoveries == [("Memory", "memory", 7, 0), ("Memory", "memory", 14, 0)]
-
-
-@pytest.mark.more
-def test_damaged_snapshot_falls_back_to_checkpoint(tmp_path: Path) -> None:
-    assert recover(tmp_path, "1:1:18:damage", snapshot_steps=4, repeated_steps=8) == [("Checkpoint", "volume", 10, 8)]

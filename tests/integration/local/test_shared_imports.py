@@ -34,7 +34,6 @@ def test_each_pod_shares_the_imports_but_not_the_seed(tmp_path: Path) -> None:
     assert (shared, len(set(seeds))) == (("True", "True"), 2)
 
 
-@pytest.mark.more
 def test_pod_with_a_variable_of_torch_imports_by_itself(tmp_path: Path) -> None:
     container = {"name": "trainer", "env": [{"name": "TORCH_CPP_LOG_LEVEL", "value": "ERROR"}]}
     ((shared, _),) = run_ranks(tmp_path, template={"spec": {"containers": [container]}})

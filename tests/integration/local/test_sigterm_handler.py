@@ -7,10 +7,9 @@ import signal
 
 import pytest
 
-from dev.cluster.paths import REPOSITORY
 from support.harness.local_run import SCRIPTS, LocalRun, reference_digests, with_fault
 
-pytestmark = [pytest.mark.torch, pytest.mark.more]
+pytestmark = pytest.mark.torch
 
 WITH_HANDLER = """
 import gc, os, runpy, signal, sys
@@ -31,7 +30,7 @@ def evict_worker(folder, command: list[str], action: str, step_seconds: float = 
     wrapper = folder / "with_handler.py"
     wrapper.write_text(WITH_HANDLER.format(action=action))
     env = {"STEP_SECONDS": str(step_seconds)}
-    with LocalRun(folder, ["python", wrapper, *command[1:]], workers=2, env=env, snapshot_steps=1, **spec) as run:
+    with LocalRun(folder, ["python", wrapper, *command[1:]], workers=2, env=env, snapshot_steps=1000, **spec) as run:
         run.wait_for_step(1)
         run.kill_worker(1, number=signal.SIGTERM)
         assert run.wait()["status"]["state"] == "Succeeded"
@@ -66,17 +65,10 @@ def test_lightning(tmp_path):
     assert run.digests == reference_digests("lightning_fit.py", "--devices", "2")
 
 
-def test_loop(tmp_path):
-    command = [
-        "python",
-        SCRIPTS / "with_fault.py",
-        "none",
-        "0",
-        "0",
-        REPOSITORY / "examples/ddp/train.py",
-        "--epochs=5",
-    ]
-    run = evict_worker(
-        tmp_path, command, "raise OSError('the tracker is offline')", step_seconds=0.1, recovery={"resumeLoops": True}
-    )
+def test_loop_without_volume(tmp_path):
+    script, action = SCRIPTS / "loop_reward_server.py", "raise OSError('the tracker is offline')"
+    run = evict_worker(tmp_path, ["python", script], action, 0.2, checkpoint=None, recovery={"resumeLoops": True})
     assert "OSError: the tracker is offline" in run.log
+    stopped = int(run.wait_for_log(r"stopped at step (\d+) after SIGTERM")[1])
+    assert (run.status["recovery"]["last"]["restoredStep"], run.status["attempts"]) == (stopped, 0)
+    assert run.digests == reference_digests(script)

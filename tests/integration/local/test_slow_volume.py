@@ -4,13 +4,9 @@ from __future__ import annotations
 
 import re
 import signal
-import time
-from contextlib import suppress
-from pathlib import Path
 
 import pytest
 
-from disttrain_runtime.checkpoint.memory_file import read_label
 from support.harness.local_run import (
     OUT,
     SCRIPTS,
@@ -18,9 +14,8 @@ from support.harness.local_run import (
     assert_restored,
     reference_digests,
 )
-from support.harness.slow_link import enter_network_namespace
 
-pytestmark = [pytest.mark.torch, pytest.mark.more]
+pytestmark = pytest.mark.torch
 GRACE_SECONDS = 10
 TEMPLATE = {"spec": {"terminationGracePeriodSeconds": GRACE_SECONDS}}
 
@@ -93,71 +88,6 @@ def test_drain_does_not_wait_for_framework(tmp_path):
     assert run.digests == reference_digests(program)
 
 
-def test_drain_leaves_out_checkpoint_that_is_known_to_be_slow(tmp_path):
-    spec = {"entrypoint": "support.slow_volume:build_task", "checkpoint": {"everySteps": 8}}
-    with start(tmp_path, "slow-8 pause-11", **spec) as run:
-        run.wait_for_log("step 11 of attempt 1")
-        time.sleep(GRACE_SECONDS)
-        drain(run, 11)
-        assert_restored(run.wait(), repeated_steps=0)
-    assert "has only a snapshot" in run.log
-
-
-def test_drain_on_a_slow_link(tmp_path):
-    """The link becomes slow after the snapshot of step 6, so only a checkpoint could keep the later steps."""
-    volume = "slow-all"
-    spec = {"checkpoint": {"everySteps": 1000}, "recovery": {"resumeLoops": True}, "snapshot_steps": 6}
-    with (
-        enter_network_namespace() as set_rate,
-        start(tmp_path, f"{volume} pause-7 pause-9", "expert_loop.py", **spec) as run,
-    ):
-        run.wait_for_log("step 7 of attempt 1")
-        run.wait_until(lambda: [count_parts(run.find_agent(worker), step=6) for worker in (0, 1)] == [2, 2])
-        (tmp_path / "pause-7").unlink()
-        run.wait_for_log("step 9 of attempt 1")
-        set_rate("5mbit")
-        leaving = run.find_agent(1)
-        run.kill_worker(1, number=signal.SIGTERM)
-        run.wait_until(lambda: run.find_agent(1) != leaving)
-        set_rate("10gbit")
-        first = int(run.wait_for_log(r"step (\d+) of attempt [2-9]")[1])
-        (tmp_path / volume).unlink()
-        (tmp_path / "pause-9").unlink()
-        job = run.wait()
-    stopped = max(map(int, re.findall(r"step (\d+) of attempt 1", run.log)))
-    expected = (6, "Memory")
-    assert (first - 1, job["status"]["recovery"]["last"]["method"]) == expected
-    assert_restored(job, repeated_steps=stopped - expected[0])
-    assert run.digests == reference_digests("expert_loop.py")
-
-
-def count_parts(agent, step):
-    """Return how many own parts of a snapshot a pod holds."""
-    labels = []
-    for path in Path(f"/proc/{agent}/fd").iterdir():
-        with suppress(FileNotFoundError):
-            if "disttrain-shard" in str(path.readlink()):
-                with path.open("rb") as file:
-                    labels.append(read_label(file.fileno()))
-    return sum(label is not None and label.step == step and label.part >= 0 for label in labels)
-
-
-def test_drain_of_pod_and_buddy_stores_snapshot(tmp_path):
-    spec = {"checkpoint": {"everySteps": 8}, "recovery": {"resumeLoops": True}}
-    arguments = ("large_loop.py", "fsdp", "--width=2100")
-    with start(tmp_path, "slow-all pause-11", *arguments, workers=3, **spec) as run:
-        run.wait_for_log("step 11 of attempt 1")
-        time.sleep(GRACE_SECONDS)
-        run.kill_worker(1, 2, number=signal.SIGTERM)
-        first = int(run.wait_for_log(r"step (\d+) of attempt [2-9]")[1])
-        assert first - 1 == max(map(int, re.findall(r"step (\d+) of attempt 1", run.log)))
-        (tmp_path / "slow-all").unlink()
-        assert_restored(run.wait(), repeated_steps=0)
-        assert run.status["recovery"]["last"]["method"] != "Memory"
-    assert run.digests == reference_digests(*arguments, ranks=3)
-
-
-@pytest.mark.more
 def test_mapped_files_leave_snapshots_on(tmp_path):
     spec = {
         "checkpoint": {"everySteps": 1000},

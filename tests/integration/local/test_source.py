@@ -23,7 +23,6 @@ if not pathlib.Path("saved.txt").exists():
 """
 
 
-@pytest.mark.more
 @pytest.mark.torch
 def test_replacement_pod_has_same_code_and_packages(tmp_path: Path) -> None:
     repository, wheels = GitRepository(tmp_path / "repository"), tmp_path / "wheels"
@@ -46,7 +45,6 @@ def test_replacement_pod_has_same_code_and_packages(tmp_path: Path) -> None:
     assert (run.job_dir / "work/saved.txt").exists() and not (tmp_path / "saved.txt").exists()
 
 
-@pytest.mark.more
 def test_config_map_with_shell_script(tmp_path: Path) -> None:
     """The test holds the lock at first, as a pod with a long installation would."""
     script = (
@@ -74,7 +72,6 @@ def test_config_map_with_shell_script(tmp_path: Path) -> None:
     assert not [event for event in run.events if event["type"] == "Warning"]
 
 
-@pytest.mark.more
 def test_unknown_package_fails_once(tmp_path: Path) -> None:
     with LocalRun(tmp_path, ["true"], workers=2, pip={"packages": ["--no-index", "typo"]}, snapshot_steps=1) as run:
         job = run.wait()

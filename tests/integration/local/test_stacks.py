@@ -18,7 +18,7 @@ from support.harness.local_run import (
     with_fault,
 )
 
-pytestmark = [pytest.mark.torch, pytest.mark.more]
+pytestmark = pytest.mark.torch
 
 ALL_RANKS = -1
 SLOW_STEPS = {"STEP_SECONDS": "0.1"}

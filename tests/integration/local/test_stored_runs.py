@@ -8,14 +8,10 @@ from pathlib import Path
 import pytest
 
 from disttrain_runtime.task.strategies.privacy.accountant import Span, compute_epsilon
-from support.cases import keep_first_in_ci, more
 from support.harness.local_run import LocalRun, find_condition
 from support.stored_runs import RELEASES, STEPS, assert_continued, find_stored_step, unpack
 
 pytestmark = pytest.mark.torch
-
-OLDEST_FIRST = keep_first_in_ci(RELEASES)
-NEWEST_FIRST = keep_first_in_ci(reversed(RELEASES))
 
 
 def run_again(folder: Path, *options: str) -> LocalRun:
@@ -25,8 +21,8 @@ def run_again(folder: Path, *options: str) -> LocalRun:
     return run
 
 
-@pytest.mark.parametrize("release", NEWEST_FIRST)
-@pytest.mark.parametrize("case", ["task-unfinished", "loop-bucket", *more("loop-unfinished", "loop-snapshot")])
+@pytest.mark.parametrize("release", RELEASES)
+@pytest.mark.parametrize("case", ["task-unfinished", "loop-bucket", "loop-unfinished", "loop-snapshot"])
 def test_unfinished_run_continues(tmp_path: Path, release: str, case: str) -> None:
     folder = unpack(release, case, tmp_path)
     step = find_stored_step(folder)
@@ -38,14 +34,13 @@ def test_unfinished_run_continues(tmp_path: Path, release: str, case: str) -> No
     assert find_condition(run.wait(), "RecoveryExact")["status"] != "False"
 
 
-@pytest.mark.more
 @pytest.mark.parametrize("release", RELEASES)
 def test_finished_task_is_not_trained_again(tmp_path: Path, release: str) -> None:
     run = run_again(unpack(release, "task-finished", tmp_path), "--checkpoint-resume", "Always")
     assert_continued(run.log, release, "task", STEPS)
 
 
-@pytest.mark.parametrize("release", OLDEST_FIRST)
+@pytest.mark.parametrize("release", RELEASES)
 def test_private_task_continues_its_ledger(tmp_path: Path, release: str) -> None:
     folder = unpack(release, "private-unfinished", tmp_path)
     step = find_stored_step(folder)

@@ -8,7 +8,6 @@ from pathlib import Path
 import pytest
 
 from dev.overlays import ensure_overlay
-from support.cases import more
 from support.harness.local_run import SCRIPTS, LocalRun, build_environment
 
 pytestmark = pytest.mark.torch
@@ -17,7 +16,7 @@ FAULTS = ("0:2:1:SIGKILL", "0:5:0:SIGKILL", "1:3:0:SIGTERM")
 """Rank zero loses its peer, is killed, and is stopped together with the other rank."""
 
 
-@pytest.mark.parametrize(("framework", "workers"), [("loop", 1), *more(("trainer", 2), ("lightning", 2))])
+@pytest.mark.parametrize(("framework", "workers"), [("loop", 1), ("trainer", 2), ("lightning", 2)])
 def test_each_fold_has_one_run(tmp_path: Path, framework: str, workers: int) -> None:
     env = {
         "PYTHONPATH": f"{ensure_overlay('trackers')}{os.pathsep}{build_environment()['PYTHONPATH']}",

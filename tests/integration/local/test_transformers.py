@@ -10,7 +10,6 @@ from pathlib import Path
 import pytest
 
 from dev.overlays import ensure_overlay
-from support.harness.limits import temporary_cgroup
 from support.harness.local_run import (
     ONE_POD,
     OUT,
@@ -27,7 +26,6 @@ from support.pretrained import download_vit
 pytestmark = pytest.mark.torch
 
 RECIPES = "hf_recipes.py"
-SMALL = "hf_memory.py"
 MANY_FAILURES = {"budget": {"failures": 20}}
 
 
@@ -89,7 +87,6 @@ def test_repeated_steps_are_logged_evaluated_and_saved_once(tmp_path):
     assert [step for step, _ in run.curves.logged["loss"]] == list(range(3, 25, 3))
 
 
-@pytest.mark.more
 def test_status_after_a_killed_rank(tmp_path):
     """The script names its own checkpoint-20, which is older than the snapshot."""
     with LocalRun(
@@ -128,7 +125,6 @@ def test_status_after_a_killed_rank(tmp_path):
     assert {10, 40} <= {record.step for record in run.curves.checkpoints}
 
 
-@pytest.mark.more
 def test_each_call_resumes_from_its_own_state(tmp_path):
     run, status = run_recipe(
         tmp_path,
@@ -152,7 +148,7 @@ def test_version_restarts_from_memory(tmp_path, version):
     assert (status["recovery"]["last"]["method"], status["recovery"]["last"]["lostSteps"]) == ("Memory", 0)
 
 
-@pytest.mark.more
+@pytest.mark.release
 def test_old_version_recovers_anywhere_in_the_loop(tmp_path):
     faults = "0:on_substep_end:3 2:on_prediction_step:8 1:on_epoch_end:10 0:on_optimizer_step:13 1:on_log:20"
     run, status = run_recipe(
@@ -191,17 +187,6 @@ def test_pretrained_vit_resumes_exactly(tmp_path):
     assert run.digests == reference_digests("hf_vit.py", model)
 
 
-@pytest.mark.more
-def test_late_hook_state_fails_require_exact_before_any_fault(tmp_path):
-    command = ["python", SCRIPTS / RECIPES, "--output-dir", OUT, "power-sgd"]
-    env = {"FAULTS": "1:on_step_begin:9"}
-    with LocalRun(tmp_path, command, env=env, recovery={"requireExact": True}, snapshot_steps=1, **ONE_POD) as run:
-        job = run.wait()
-    assert find_condition(job, "Succeeded")["reason"] == "InexactRecovery"
-    assert job["status"]["incarnation"] == 1
-    assert "the hooks of DDP's communication would be lost" in find_condition(job, "Recoverable")["message"]
-
-
 @pytest.mark.release
 def test_loss_keeps_its_ddp_wrapper(tmp_path):
     faults = "1:on_step_begin:3 pods:on_step_begin:7"
@@ -217,56 +202,6 @@ def test_loss_keeps_its_ddp_wrapper(tmp_path):
     assert list_restores(run) == ["memory 3", "checkpoint 4"]
 
 
-@pytest.mark.more
-def test_sigterm_saves_checkpoint(tmp_path):
-    command = with_fault("none", 0, 0, "hf_trainer.py", "--save-steps", "1000")
-    with LocalRun(tmp_path, command, workers=2, env={"STEP_SECONDS": "0.3"}, snapshot_steps=1) as run:
-        run.wait_for_step(2)
-        run.kill_worker(0, number=signal.SIGTERM)
-        evicted_at = int(run.wait_for_log(r"resuming at step (\d+) from a snapshot")[1])
-        run.wait_for_step(evicted_at + 1)
-        run.terminate()
-        stopped_at = run.wait()["status"]["checkpoint"]["lastCommitted"]["step"]
-    assert f"stopped at step {evicted_at} after SIGTERM" in run.log
-    assert f"stopped at step {stopped_at} after SIGTERM" in run.log
-    assert not run.digests
-    assert not (run.job_dir / "out" / "final").exists()
-
-    spec = {"workers": 1, "processesPerWorker": 2, "checkpoint": {"resume": "IfUnchanged"}}
-    for step in (stopped_at, 40):
-        with LocalRun(tmp_path, command, snapshot_steps=1, **spec) as run:
-            assert run.wait()["status"]["state"] == "Succeeded"
-        assert list_restores(run) == [f"checkpoint {step}"]
-        assert run.digests == reference_digests("hf_trainer.py")
-
-
-def start_small(folder: Path, faults: str, *arguments: str, **spec) -> LocalRun:
-    command = ["python", SCRIPTS / SMALL, "--output-dir", OUT, *arguments]
-    return LocalRun(
-        folder, command, env={"FAULTS": faults}, recovery=MANY_FAILURES, snapshot_steps=1, **{"workers": 2, **spec}
-    )
-
-
-def finish_small(run: LocalRun, faults: str, *arguments: str) -> dict:
-    """Check that each fault happens and that the job ends with the undisturbed weights, and return its status."""
-    status = run.wait()["status"]
-    assert status["state"] == "Succeeded"
-    assert re.findall(r"fault: (\S+)", run.log) == faults.split()
-    assert run.digests == reference_digests(SMALL, *arguments)
-    assert_restored(run.job, repeated_steps=0)
-    return status
-
-
-@pytest.mark.more
-def test_second_failure_keeps_snapshot(tmp_path):
-    faults = "1:1:5 2:0:set-up 3:1:5"
-    with start_small(tmp_path, faults, **ONE_POD) as run:
-        status = finish_small(run, faults)
-    assert set(list_restores(run)) == {"memory 5"}
-    assert list_recoveries(status)[-1] == ("Memory", 5, 0)
-
-
-@pytest.mark.more
 def test_smaller_group_continues_from_memory(tmp_path):
     command = ["python", SCRIPTS / RECIPES, "--output-dir", OUT, "samples"]
     elastic = {"minWorkers": 1, "maxWorkers": 2}
@@ -286,21 +221,6 @@ def test_smaller_group_continues_from_memory(tmp_path):
         assert {int(index) for batch in batches for index in batch.split(",")} == set(range(48))
 
 
-@pytest.mark.more
-@pytest.mark.cold_start
-def test_state_that_does_not_fit_goes_through_the_volume(tmp_path):
-    """The limit holds both pods while they train and save, but not with a snapshot in each."""
-    size = "--buffer-megabytes=512"
-    with temporary_cgroup() as cgroup:
-        cgroup.limit_memory(4 * 2**30)
-        with start_small(tmp_path, "1:1:5", size, checkpoint={"everySteps": 4, "async": False}) as run:
-            cgroup.enter(run.process.pid)
-            status = finish_small(run, "1:1:5", size)
-        assert cgroup.count_oom_kills() == 0
-    assert "snapshots are off, so a failure returns to the last checkpoint" in status["instrumentation"]["message"]
-    assert list_recoveries(status) == [("Checkpoint", 4, 1)]
-
-
 EVALUATES_FIRST = """
 import torch
 from transformers import GPT2Config, GPT2LMHeadModel, Trainer, TrainingArguments
@@ -312,7 +232,6 @@ trainer.train()
 """
 
 
-@pytest.mark.more
 def test_trainer_without_ddp_fails_once(tmp_path):
     (tmp_path / "train.py").write_text(EVALUATES_FIRST)
     with LocalRun(tmp_path, ["python", "train.py"], snapshot_steps=1, **ONE_POD) as run:

@@ -11,7 +11,7 @@ import pytest
 from disttrain.local.directory import read_job
 from support.harness.local_run import CLI, WAIT_SECONDS, build_environment
 
-pytestmark = [pytest.mark.torch, pytest.mark.more]
+pytestmark = pytest.mark.torch
 
 TRAINER = """
 import os, sys, torch, transformers

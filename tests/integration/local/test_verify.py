@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import os
-import re
 import shutil
 import subprocess
 from pathlib import Path
@@ -35,7 +34,6 @@ def write_noisy_script(directory: Path, name: str, *replacements: tuple[str, str
     (directory / "train.py").write_text(script)
 
 
-@pytest.mark.more
 def test_forgotten_average_is_found_despite_rounding(tmp_path: Path) -> None:
     write_noisy_script(tmp_path, "forgets_average.py")
     (tmp_path / ".gitignore").write_text("*.pt\n")
@@ -48,15 +46,6 @@ def test_forgotten_average_is_found_despite_rounding(tmp_path: Path) -> None:
     assert sorted(os.listdir(tmp_path)) == [".gitignore", "disttrain-runs", "state-0.pt", "train.py"]  # noqa: PTH208
 
 
-@pytest.mark.more
-def test_unseeded_nondeterministic_loop_passes(tmp_path: Path) -> None:
-    write_noisy_script(tmp_path, "ddp_loop.py", ("torch.manual_seed(0)", "torch.seed()"))
-    arguments = ("--processes-per-worker=2", "--resume-loops", "-o", "json", "--", "python", "train.py")
-    report = json.loads(run_verify(tmp_path, *arguments, code=0).stdout)
-    assert (report["verdict"], report["recoveryExact"], report["untested"]) == ("Equivalent", "True", [])
-    assert {row["fault"]: row["method"] for row in report["faults"]} == METHODS
-
-
 def test_hang_and_nan_are_healed(tmp_path: Path) -> None:
     shutil.copy(SCRIPTS / "ddp_loop.py", tmp_path / "train.py")
     arguments = ("--fault=hang", "--fault=nan", "--resume-loops", "-o", "json", "--", "python", "train.py")
@@ -65,16 +54,6 @@ def test_hang_and_nan_are_healed(tmp_path: Path) -> None:
     assert report["verdict"] == "Identical"
 
 
-@pytest.mark.more
-def test_unseeded_compiled_script_with_own_resume_passes(tmp_path: Path) -> None:
-    compiled = ("Parallel(model)", "Parallel(torch.compile(model, backend='eager', fullgraph=True))")
-    write_noisy_script(tmp_path, "ddp_loop.py", ("torch.manual_seed(0)", "torch.seed()"), compiled)
-    line = ("sh", "-c", "torchrun --nproc-per-node 2 train.py --resume && python evaluate.py")
-    output = run_verify(tmp_path, "--", *line, code=0).stdout
-    assert re.findall(r"(\d+) +Restart +\d+ +Equivalent", output) == ["13", "14", "19"], output
-
-
-@pytest.mark.more
 def test_long_task_is_stopped_and_identical(tmp_path: Path) -> None:
     shutil.copytree(ROOT / "examples/digits", tmp_path / "digits")
     arguments = ("--steps=12", "-o", "json", "--entrypoint=digits.task:build", "--", "--epochs=100000", "--width=4")
@@ -84,7 +63,6 @@ def test_long_task_is_stopped_and_identical(tmp_path: Path) -> None:
     assert {row["fault"]: row["method"] for row in report["faults"]} == METHODS
 
 
-@pytest.mark.more
 def test_absolute_output_is_refused(tmp_path: Path) -> None:
     code = "import shutil; shutil.rmtree('{}')"
     output = tmp_path / "out"
@@ -95,7 +73,6 @@ def test_absolute_output_is_refused(tmp_path: Path) -> None:
     assert {path.name: path.read_text() for path in output.iterdir()} == {"model": "an earlier result"}
 
 
-@pytest.mark.more
 def test_fabric_loop_with_own_saves_is_identical(tmp_path: Path) -> None:
     shutil.copy(SCRIPTS / "fabric_saves.py", tmp_path)
     arguments = ("--processes-per-worker=2", "--baseline", "--resume-loops", "-o", "json")

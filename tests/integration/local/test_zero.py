@@ -42,7 +42,6 @@ def wait_for_pause(run: LocalRun, step: int) -> Path:
     return marker
 
 
-@pytest.mark.more
 @pytest.mark.parametrize(
     ("line", "overlays"),
     [

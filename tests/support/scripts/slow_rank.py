@@ -1,4 +1,4 @@
-"""A loop whose rank 1 is slow, either in its first process or always."""
+"""A loop whose rank 1 is slow in its first process."""
 
 import argparse
 import hashlib
@@ -11,9 +11,9 @@ import torch.distributed as dist
 
 parser = argparse.ArgumentParser()
 parser.add_argument("--output-dir", type=Path)
-parser.add_argument("--slow", choices=["process", "rank"])
+parser.add_argument("--slow", action="store_true")
 options = parser.parse_args()
-STEPS = 240
+STEPS = 150
 
 dist.init_process_group("gloo")
 torch.manual_seed(0)
@@ -25,8 +25,8 @@ torch.manual_seed(1 + dist.get_rank())
 def pause(step):
     if step == 0:
         os.environ["IS_FIRST_PROCESS"] = "1"  # A recovery does not restore the environment.
-    is_slow = dist.get_rank() == 1 and (options.slow == "rank" or "IS_FIRST_PROCESS" in os.environ)
-    time.sleep(0 if options.slow is None else 1.0 if is_slow else 0.25)
+    is_slow = dist.get_rank() == 1 and "IS_FIRST_PROCESS" in os.environ
+    time.sleep(0 if not options.slow else 1.0 if is_slow else 0.25)
 
 
 for step in range(STEPS):
