@@ -1,0 +1,1 @@
+"""Decides whether a state is complete, and carries it to the next process."""
