@@ -96,12 +96,8 @@ deploy: .venv/.demo-ready ## build, push and install on your own cluster (IMAGE_
 test: setup ## run ruff, most unit tests and a case on each real layer (PARTS='lint unit gloo local server cluster')
 	$(SUITE) quick $(PARTS)
 
-.PHONY: test-integration
-test-integration: .venv/.compiled ## run the checks and one case of each further feature; CI runs this after make test
-	$(SUITE) integration $(PARTS)
-
 .PHONY: test-all
-test-all: .venv/.compiled ## run every test but those of test-release, which takes hours (PARTS='unit gpu')
+test-all: .venv/.compiled ## run the checks and every test but those of test-release (PARTS='unit gpu')
 	$(SUITE) all $(PARTS)
 
 .PHONY: test-release
@@ -143,7 +139,7 @@ docs-serve: .venv/.docs-ready ## serve the documentation site on this machine, a
 
 .PHONY: test-fast
 test-fast: setup ## run the tests that need neither torch nor Kubernetes
-	@$(PYTEST) -m 'not torch and not server and not cluster and not more and not release'
+	@$(PYTEST) -m 'not torch and not server and not cluster and not slow and not release'
 
 .PHONY: explore
 explore: setup ## run the property tests with 30 times as many, new random examples

@@ -27,9 +27,7 @@ jobs:
         with:
           python-version: "3.15"
       - run: make test PARTS='lint unit gloo local server'
-      - run: make test-integration PARTS='check unit gloo local gpu server'
-      - name: Test the installed wheel, and the queries on Prometheus
-        run: .venv/bin/pytest -q -m 'more and not release and not server' tests/integration/release tests/integration/monitoring
+      - run: make test-all PARTS='check unit gloo local gpu server'
 
   kind:
     name: Tests on kind
@@ -51,7 +49,7 @@ jobs:
         run: |
           GOBIN="$RUNNER_TEMP/bin" go install "sigs.k8s.io/kind@$KIND_VERSION"
           echo "$RUNNER_TEMP/bin" >> "$GITHUB_PATH"
-      - run: make test test-integration PARTS=cluster
+      - run: make test-all PARTS=cluster
       - name: Collect the cluster's logs
         if: failure()
         run: kind export logs --name disttrain "$RUNNER_TEMP/kind-logs"

@@ -29,7 +29,7 @@ from dev.access import REPOSITORY
 SOURCE_ROOT = REPOSITORY / "operator"
 CPU_SECONDS = 60
 """The limit of the tests of one mutant, at which it counts as caught in an endless loop."""
-_OPTIONS = ("-qx", "--tb=line", "-pno:cacheprovider", "-pno:logging", "-Wignore", "-m", "not more and not release")
+_OPTIONS = ("-qx", "--tb=line", "-pno:cacheprovider", "-pno:logging", "-Wignore", "-m", "not slow and not release")
 
 
 def find_survivors(mutants: Sequence[Mutant], selection: Sequence[str]) -> list[Mutant]:

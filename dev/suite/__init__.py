@@ -1,1 +1,1 @@
-"""Runs the tests in named parts, for `make test`, `test-integration`, `test-all` and `test-release`."""
+"""Runs the tests in named parts, for `make test`, `test-all` and `test-release`."""

@@ -5,8 +5,7 @@ A test's folder selects its part, and its marker selects its level. A new test t
 | Marker | Runs in |
 |---|---|
 | `quick`, or none in tests/unit | `make test` and `make test-all` |
-| none | `make test-integration` and `make test-all` |
-| `more` | `make test-all` |
+| none, or `slow` in tests/unit | `make test-all` |
 | `release` | `make test-release` |
 """
 
@@ -103,12 +102,11 @@ _SLOW_UNITS = (
     "tests/unit/runtime/test_declared_patches.py",
     "tests/unit/sdk/test_logs.py",
 )
-"""`make test` leaves these to `make test-integration`."""
+"""`make test` leaves these to `make test-all`, without importing them."""
 
 _ALL = "not release"
-_CI = "not more and not release"
-_QUICK = f"quick and {_CI}"
-_INTEGRATION = f"not quick and {_CI}"
+_FAST = "not slow and not release"
+_QUICK = "quick and not release"
 _SERIAL = ("-n0",)
 
 
@@ -136,23 +134,12 @@ _CHECK = Part([], stack=Stack(before=("check",)))
 _QUICK_PARTS = {
     "lint": Part([], stack=Stack(before=("lint",))),
     # Unit tests hardly wait, and each further worker imports all of them.
-    "unit": Part([Selection(("tests/unit",), _CI, ("-nauto", "--maxprocesses=4", "--dist=worksteal"), _SLOW_UNITS)]),
+    "unit": Part([Selection(("tests/unit",), _FAST, ("-nauto", "--maxprocesses=4", "--dist=worksteal"), _SLOW_UNITS)]),
     "gloo": Part(_select_quick(_GLOO)),
     "local": Part(_select_quick(_LOCAL)),
     "server": Part(_select_quick(_SERVER), "server"),
     # The demo leaves this cluster behind.
     "cluster": Part(_select_quick(_CLUSTER), "cluster", images=("operator", "demo"), nodes=1),
-}
-
-_INTEGRATION_PARTS = {
-    "check": _CHECK,
-    "unit": Part([Selection(("tests/integration", *_SLOW_UNITS), _CI, ignored=_REAL_LAYERS)]),
-    "gloo": Part([Selection(_GLOO, _INTEGRATION)]),
-    "local": Part([Selection(_LOCAL, _INTEGRATION)]),
-    "gpu": Part([Selection(_GPU, _CI)]),
-    # Each pytest worker would start an API server of its own.
-    "server": Part([Selection(_SERVER, _INTEGRATION, _SERIAL)], "server"),
-    "cluster": Part(_select_cluster(_INTEGRATION), "cluster"),
 }
 
 _CLIENTS = Selection(
@@ -211,17 +198,17 @@ _RELEASE_PARTS = {
     "torch-2.14": _use_old_torch("2.14", _TASKS, _CLIENTS),
     "torch-2.15": Part([_INSTALLED_TORCH, _CLIENTS, *_select_quick(_GLOO)], stack=_use_torch("2.15")),
     "lowest": Part(
-        [Selection(_CLI_TESTS, _CI), Selection(_LOCAL, options=("-n0", "-k", "rerun_resumes_only_the_same_task"))],
+        [Selection(_CLI_TESTS, _FAST), Selection(_LOCAL, options=("-n0", "-k", "rerun_resumes_only_the_same_task"))],
         stack=Stack(before=("lowest-venv",), venv=".venv/other"),
     ),
     # Nothing pins these versions, so this part can fail on unchanged code.
     "newest": Part(
-        [Selection(("tests",), f"torch and {_CI}", ignored=(*_SERVER, *_CLUSTER))],
+        [Selection(("tests",), f"torch and {_FAST}", ignored=(*_SERVER, *_CLUSTER))],
         stack=Stack(before=("newest-venv",), venv=".venv/other"),
     ),
     "server-1.37": Part([Selection(_SERVER, options=("--dist=loadgroup",))], "server", _KUBERNETES_1_37),
     "cluster-1.37": Part(
-        _select_cluster("(release or not more)"),
+        _select_cluster("cluster"),
         "cluster",
         _KUBERNETES_1_37,
         images=("operator", "demo", "trainer", "stock", "stock-oldest", "stock-newest"),
@@ -231,7 +218,6 @@ _RELEASE_PARTS = {
 LEVELS = {
     "quick": Level(_QUICK_PARTS, frozenset(_QUICK_PARTS)),
     # The tests of the API server mostly wait. All other parts need the CPU.
-    "integration": Level(_INTEGRATION_PARTS, frozenset({"server", "cluster"})),
-    "all": Level(_ALL_PARTS),
+    "all": Level(_ALL_PARTS, frozenset({"server", "cluster"})),
     "release": Level(_RELEASE_PARTS),
 }

@@ -9,6 +9,17 @@ from typing import Any, NoReturn
 import pytest
 
 
+def slow(*cases: Any) -> list[Any]:
+    """Mark these cases of a unit test as `slow`."""
+    return [pytest.param(*(c if isinstance(c, tuple) else (c,)), marks=pytest.mark.slow) for c in cases]
+
+
+def slow_after_first(cases: Iterable[Any]) -> list[Any]:
+    """Return all cases of a unit test, marking as `slow` all but the first."""
+    first, *others = cases
+    return [first, *slow(*others)]
+
+
 def more(*cases: Any) -> list[Any]:
     """Mark these cases as `more`."""
     return [pytest.param(*(c if isinstance(c, tuple) else (c,)), marks=pytest.mark.more) for c in cases]

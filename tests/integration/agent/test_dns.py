@@ -96,7 +96,6 @@ for act in (create_store, disable_reverse_lookups, create_store, lambda: socket.
 """
 
 
-@pytest.mark.more
 @pytest.mark.torch
 def test_store_makes_no_reverse_lookups(name_server: NameServer, tmp_path: Path) -> None:
     """By default, torch looks up every address. The program's own lookups must keep working."""

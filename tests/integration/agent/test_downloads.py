@@ -9,7 +9,6 @@ from dataclasses import replace
 import pytest
 
 from disttrain_contract.env import RunConfig
-from support.cases import keep_first_in_ci
 from support.fakes.task_agent import UID
 from support.harness.agent_process import AgentProcess, make_assignment, python, until
 from support.harness.agent_server import Rig
@@ -24,9 +23,7 @@ while connection.recv(65536):
 CONNECT = "from disttrain_runtime.rank.connection import connect; connect()"
 
 
-@pytest.mark.parametrize(
-    "before", keep_first_in_ci(["os.fork() and os.wait()", CONNECT]), ids=["child", "with-heartbeat"]
-)
+@pytest.mark.parametrize("before", ["os.fork() and os.wait()", CONNECT], ids=["child", "with-heartbeat"])
 async def test_download_is_progress_until_it_stalls(
     connected_agent: Callable[[RunConfig], AgentProcess], rig: Rig, before: str
 ) -> None:

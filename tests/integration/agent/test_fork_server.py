@@ -7,8 +7,6 @@ import os
 import signal
 from pathlib import Path
 
-import pytest
-
 from disttrain_runtime.agent.forkserver import client
 from support.harness.subreaper import SupervisorHarness, children, count_descriptors, run_in_subprocess
 
@@ -87,7 +85,6 @@ def read_children(server_pid: int) -> str:
     return Path(f"/proc/{server_pid}/task/{server_pid}/children").read_text()
 
 
-@pytest.mark.more
 @run_in_subprocess
 async def test_restarts_leak_nothing() -> None:
     harness = await SupervisorHarness().ready()

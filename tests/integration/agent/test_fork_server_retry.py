@@ -76,7 +76,6 @@ async def test_fork_server_is_always_replaced() -> None:
     await assert_forks_again(harness)
 
 
-@pytest.mark.more
 @run_in_subprocess
 async def test_stable_fork_server_resets_back_off() -> None:
     client.RETRY_SECONDS, client.STABLE_SECONDS = (0.0, 300.0), 0.0
@@ -101,7 +100,6 @@ async def test_slow_fork_server_is_used_once_ready() -> None:
     assert harness.server_pid == slow
 
 
-@pytest.mark.more
 @run_in_subprocess
 async def test_hung_import_is_retried() -> None:
     client.READY_SECONDS, client.START_TIMEOUT_SECONDS = 0.05, 0.1
@@ -132,7 +130,6 @@ async def test_failed_import_is_retried() -> None:
     await assert_forks_again(harness)
 
 
-@pytest.mark.more
 @run_in_subprocess
 async def test_failed_spawn_is_retried() -> None:
     client.IMPORT_RETRY_SECONDS = 0.01

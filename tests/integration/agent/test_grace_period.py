@@ -11,7 +11,6 @@ import pytest
 
 from disttrain_contract.env import RunConfig
 from disttrain_runtime.agent.launching.launch import build_base_environment
-from support.cases import keep_first_in_ci
 from support.fakes.task_agent import UID
 from support.harness.agent_process import AgentProcess, is_alive, make_assignment, python, until
 from support.harness.agent_server import Rig
@@ -36,15 +35,13 @@ print("saved", flush=True)
 
 @pytest.mark.parametrize(
     "script",
-    keep_first_in_ci(
-        [
-            """trap 'kill $!' TERM; "$0" "$@" & wait""",
-            """trap 'exit 0' TERM; "$0" "$@" & wait""",
-            """trap 'kill $!; until [ -e "$FOLDER/received" ]; do sleep 0.01; done' TERM; "$0" "$@" once & wait""",
-            """trap 'exit 0' TERM; "$0" "$@" | cat & wait""",
-            """setsid "$0" "$@" & wait""",
-        ]
-    ),
+    [
+        """trap 'kill $!' TERM; "$0" "$@" & wait""",
+        """trap 'exit 0' TERM; "$0" "$@" & wait""",
+        """trap 'kill $!; until [ -e "$FOLDER/received" ]; do sleep 0.01; done' TERM; "$0" "$@" once & wait""",
+        """trap 'exit 0' TERM; "$0" "$@" | cat & wait""",
+        """setsid "$0" "$@" & wait""",
+    ],
     ids=["forwards", "does-not-forward", "second-signal-kills", "pipeline", "new-session"],
 )
 async def test_child_saves_after_shell_exits(standalone_agent: MakeAgent, script: str) -> None:
@@ -108,7 +105,6 @@ def test_torchrun_timeout_defaults_to_grace_period(standalone_agent: MakeAgent) 
     assert build_base_environment(worker, 1, {name: "7"})[name] == "7"
 
 
-@pytest.mark.more
 @pytest.mark.torch
 async def test_save_outlasts_torchrun_default_timeout(standalone_agent: MakeAgent) -> None:
     torchrun = (sys.executable, "-m", "torch.distributed.run", "--no-python", sys.executable, "-c", SLOW_SAVE, "32")

@@ -57,7 +57,6 @@ async def test_successor_ends_the_old_ranks(
     assert "saving" not in old.output
 
 
-@pytest.mark.more
 @pytest.mark.parametrize(("job_uid", "is_stopping"), [("job-uid", True), ("earlier-job", False)])
 async def test_other_announcements_end_no_ranks(
     rig: Rig, connected_agent: Callable[..., AgentProcess], tmp_path: Path, job_uid: str, is_stopping: bool

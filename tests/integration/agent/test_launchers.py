@@ -82,7 +82,6 @@ async def test_failed_rank_is_not_hidden_by_pipe(start: Start) -> None:
     assert "args=['fail']" in agent.output and "continued" not in agent.output
 
 
-@pytest.mark.more
 async def test_progress_bar_passes_a_pipe_unchanged(start: Start, tmp_path: Path) -> None:
     (tmp_path / "job/bar.py").write_text("import os, time; os.write(2, b'\\r1%\\r2%'); time.sleep(100)")
     agent = start(f"{TORCHRUN} job/bar.py 2>&1 | tee log")

@@ -23,7 +23,7 @@ time.sleep(100)
 """
 
 
-@pytest.fixture(params=["Ranked", pytest.param("Raw", marks=pytest.mark.more)])
+@pytest.fixture(params=["Ranked", "Raw"])
 def agent(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[tuple[str, AgentProcess]]:
     process = AgentProcess(tmp_path, replace(python(PROGRAM), processes_per_worker=1, log_format=request.param))
     yield request.param, process.start()

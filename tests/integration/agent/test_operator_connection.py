@@ -20,7 +20,6 @@ from disttrain_contract.agent_protocol import AgentState, Assignment, Report, en
 from disttrain_contract.failures import FailureClass
 from disttrain_runtime.agent.reporting import operator_client
 from disttrain_runtime.bundle.digest import compute_runtime_digest
-from support.cases import keep_first_in_ci
 from support.harness.agent_process import AgentProcess, is_alive, make_assignment, python, until
 from support.harness.agent_server import TO_AGENT, TO_HUB, Proxy, Rig, make_certificates, pod
 from support.harness.limits import limit_file_descriptors, temporary_cgroup
@@ -84,7 +83,6 @@ async def test_full_lifecycle(rig: Rig, connected_agent: MakeAgent) -> None:
     assert agent.termination_report.state is AgentState.FINISHED and agent.output.count("trained") == 2
 
 
-@pytest.mark.more
 async def test_idle_scripts_report_stall_after_timeout(rig: Rig, connected_agent: MakeAgent) -> None:
     """A script counts as active for as long as one of its child processes computes."""
     child = "import os, time\nwhile not os.path.exists(os.environ['FOLDER'] + '/enough'): pass\ntime.sleep(100)"
@@ -222,7 +220,6 @@ async def test_ca_file_replaces_first_ca(rig: Rig, connected_agent: MakeAgent, t
     await wait_for_state(rig, AgentState.IDLE, 0)
 
 
-@pytest.mark.more
 async def test_connect_to_dead_replica_times_out(monkeypatch: pytest.MonkeyPatch) -> None:
     """The replica's node has failed but the Service still routes to it, so there is no answer at all."""
     monkeypatch.setattr(operator_client, "CONNECT_TIMEOUT_SECONDS", 0.2)
@@ -238,7 +235,6 @@ async def test_connect_to_dead_replica_times_out(monkeypatch: pytest.MonkeyPatch
         await operator_client.open_socket(url)
 
 
-@pytest.mark.more
 async def test_reconnects_until_leader_answers(rig: Rig, connected_agent: MakeAgent) -> None:
     rig.leader = False
     agent = connected_agent(SLEEPER).start()
@@ -247,7 +243,6 @@ async def test_reconnects_until_leader_answers(rig: Rig, connected_agent: MakeAg
     await wait_for_state(rig, AgentState.IDLE, 0)
 
 
-@pytest.mark.more
 async def test_frozen_agent_reconnects(rig: Rig, connected_agent: MakeAgent) -> None:
     agent = connected_agent(SLEEPER).start()
     ranks = await start_incarnation(rig, agent)
@@ -269,9 +264,7 @@ async def test_resumed_agent_follows_new_incarnation(rig: Rig, connected_agent: 
     await until(lambda: not any(map(is_alive, ranks)))
 
 
-@pytest.mark.parametrize(
-    "directions", keep_first_in_ci([[], [TO_HUB], [TO_AGENT]]), ids=["both ways", "to the operator", "to the agent"]
-)
+@pytest.mark.parametrize("directions", [[], [TO_HUB], [TO_AGENT]], ids=["both ways", "to the operator", "to the agent"])
 async def test_reconnects_after_partition(rig: Rig, connected_agent: MakeAgent, directions: list[int]) -> None:
     """Each side has its own timeout, so a one-way partition is detected too."""
     proxy = Proxy(rig.port)
@@ -286,7 +279,6 @@ async def test_reconnects_after_partition(rig: Rig, connected_agent: MakeAgent, 
     await proxy.stop()
 
 
-@pytest.mark.more
 async def test_slow_link_keeps_connection(rig: Rig, connected_agent: MakeAgent) -> None:
     """The link carries a few kilobytes per second, with a delay of 0.1 s."""
     proxy = Proxy(rig.port, delay=0.1)
@@ -346,7 +338,6 @@ async def test_final_report_is_sent_before_exit(rig: Rig, connected_agent: MakeA
     assert agent.termination_report.failure.exit_code == 9
 
 
-@pytest.mark.more
 async def test_final_report_waits_for_operator_restart(rig: Rig, connected_agent: MakeAgent) -> None:
     program = "import os, time\nwhile not os.path.exists(os.environ['FOLDER'] + '/done'): time.sleep(0.01)"
     # The flush must outlast the reconnect delay.
@@ -415,7 +406,6 @@ async def test_ca_bundle_allows_rotation(
     assert agent.ranks == ranks
 
 
-@pytest.mark.more
 async def test_agent_with_host_networking_holds_its_ports(
     rig: Rig, connected_agent: MakeAgent, monkeypatch: pytest.MonkeyPatch
 ) -> None:

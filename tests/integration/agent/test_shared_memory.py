@@ -70,8 +70,8 @@ async def start_incarnation(agent: AgentProcess, rig: Rig, incarnation: int) -> 
         pytest.param("", 'exec "$@"', id="terminated"),
         pytest.param("signal.signal(signal.SIGTERM, lambda *_: os.kill(os.getpid(), 9))", 'exec "$@"', id="crashed"),
         pytest.param("if os.fork() == 0: os.setsid(); os.fork(); time.sleep(100)", 'exec "$@"', id="daemons"),
-        pytest.param("signal.signal(signal.SIGTERM, signal.SIG_IGN)", 'exec "$@"', id="killed", marks=pytest.mark.more),
-        pytest.param("signal.signal(signal.SIGTERM, signal.SIG_IGN)", '"$@"; true', id="shell", marks=pytest.mark.more),
+        pytest.param("signal.signal(signal.SIGTERM, signal.SIG_IGN)", 'exec "$@"', id="killed"),
+        pytest.param("signal.signal(signal.SIGTERM, signal.SIG_IGN)", '"$@"; true', id="shell"),
     ],
 )
 async def test_restart_removes_shared_memory(
@@ -106,7 +106,6 @@ async def test_stuck_tracker_is_killed_before_restart(connected_agent: MakeAgent
 
 
 @pytest.mark.torch
-@pytest.mark.more
 async def test_restart_removes_only_own_tensors(connected_agent: MakeAgent, rig: Rig, segment: Path) -> None:
     agent = connected_agent(configure(TORCH_PROGRAM, segment)).start(wrap=IN_SHIM)
     (first,) = await start_incarnation(agent, rig, 1)

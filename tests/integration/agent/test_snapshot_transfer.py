@@ -121,7 +121,6 @@ async def test_restart_on_dead_mount_keeps_snapshot(
         assert_complete(await copy_snapshot(rig))
 
 
-@pytest.mark.more
 @pytest.mark.timeout(180)
 async def test_snapshot_is_copied_while_volume_blocks_rank(
     tmp_path: Path, connected_agent: Callable[..., AgentProcess], rig: Rig

@@ -19,7 +19,6 @@ import pytest
 from disttrain_contract.agent_protocol import AgentState
 from disttrain_contract.env import RunConfig
 from disttrain_contract.failures import FailureClass
-from support.cases import keep_first_in_ci
 from support.harness.agent_process import ROOT, AgentProcess, children, is_alive, memory_cgroup, python, until
 
 MakeAgent = Callable[[RunConfig], AgentProcess]
@@ -110,7 +109,7 @@ def wrap_in_timeout_and_shell(run: RunConfig) -> RunConfig:
 WRAPPERS = [lambda run: run, wrap_in_shell, wrap_in_timeout_and_shell]
 
 
-@pytest.mark.parametrize("wrapper", keep_first_in_ci(WRAPPERS), ids=["direct", "shell", "timeout"])
+@pytest.mark.parametrize("wrapper", WRAPPERS, ids=["direct", "shell", "timeout"])
 async def test_sigterm_lets_ranks_save(standalone_agent: MakeAgent, wrapper: Callable[[RunConfig], RunConfig]) -> None:
     program = (
         "import os, pathlib, signal, time\n"
@@ -139,7 +138,7 @@ async def test_leftover_child_does_not_delay_exit(standalone_agent: MakeAgent) -
     assert time.monotonic() - start_time < 15
 
 
-@pytest.mark.parametrize("wrapper", keep_first_in_ci(WRAPPERS), ids=["direct", "shell", "timeout"])
+@pytest.mark.parametrize("wrapper", WRAPPERS, ids=["direct", "shell", "timeout"])
 async def test_ranks_ignoring_sigterm_are_killed(
     standalone_agent: MakeAgent, wrapper: Callable[[RunConfig], RunConfig]
 ) -> None:

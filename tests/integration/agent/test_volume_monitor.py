@@ -28,7 +28,6 @@ for step in itertools.count():
 """
 
 
-@pytest.mark.more
 @pytest.mark.timeout(180)
 async def test_wait_for_volume_is_no_hang(
     tmp_path: Path, connected_agent: Callable[..., AgentProcess], rig: Rig

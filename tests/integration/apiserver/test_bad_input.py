@@ -34,7 +34,6 @@ def test_refused_at_apply_time(server: ApiServer, spec: dict[str, Any], expected
     assert expected in str(refusal.value)
 
 
-@pytest.mark.more
 async def test_read_only_claim(harness: OperatorHarness) -> None:
     harness.start_operator()
     spec = {"accessModes": ["ReadOnlyMany"], "resources": {"requests": {"storage": "64Mi"}}}

@@ -65,7 +65,6 @@ def test_run_refuses_job_that_fits_on_no_node(server: ApiServer, client: Client)
         client.run(replace(RUN, gpus=None, memory="5Gi"))
 
 
-@pytest.mark.more
 def test_run_with_bucket_needs_no_large_node(server: ApiServer, client: Client) -> None:
     run = replace(RUN, storage_class=None)
     job = client.run(replace(run, storage="s3://own"), dry_run=True).job
@@ -81,13 +80,11 @@ def test_run_with_bucket_needs_no_large_node(server: ApiServer, client: Client) 
         server.kubectl("delete", *config)
 
 
-@pytest.mark.more
 def test_run_only_warns_with_autoscaler(server: ApiServer, client: Client) -> None:
     server.kubectl("create", "configmap", "cluster-autoscaler-status", "-n", "kube-system")
     assert SHORTAGE in preview(client, RUN)
 
 
-@pytest.mark.more
 async def test_status_reports_job_that_fits_on_no_node(
     harness: OperatorHarness, client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -22,7 +22,6 @@ CONFLICTS = 'api_requests_total{code="409",resource="disttrainjobs",verb="update
 REJECTED = 'api_requests_total{code="429",resource="pods",verb="create"}'
 
 
-@pytest.mark.more
 async def test_constant_job_updates_do_not_block_recovery(harness: OperatorHarness) -> None:
     operator = harness.start_operator()
     await harness.submit("mnist")
@@ -100,7 +99,6 @@ async def is_throttled(harness: OperatorHarness) -> bool:
     return bool(reply.status == 429)
 
 
-@pytest.mark.more
 async def test_throttled_pod_creation_is_retried(harness: OperatorHarness) -> None:
     operator = harness.start_operator()
     agents = await harness.run_job("mnist")

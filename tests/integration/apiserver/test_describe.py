@@ -80,7 +80,6 @@ async def train(harness: OperatorHarness, agents: list[SimulatedAgent], incarnat
     return await driver.until(poll)
 
 
-@pytest.mark.more
 async def test_kubectl_shows_a_recovery(harness: OperatorHarness) -> None:
     driver, kubectl = harness.driver, harness.server.kubectl
 

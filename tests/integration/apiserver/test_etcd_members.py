@@ -28,7 +28,6 @@ async def find_etcd_leader(harness: OperatorHarness) -> EtcdMember:
     return await harness.driver.until(find)
 
 
-@pytest.mark.more
 async def test_etcd_leader_failure_only_delays_recovery(harness: OperatorHarness) -> None:
     operator = harness.start_operator()
     agents = await harness.run_job("mnist", spread=True)

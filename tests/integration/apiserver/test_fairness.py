@@ -54,7 +54,6 @@ def build_slow_webhook(port: int) -> Raw:
     return kind | {"metadata": {"name": "slow"}, "webhooks": [webhook]}
 
 
-@pytest.mark.more
 @pytest.mark.usefixtures("neighbor")
 async def test_hanging_webhook_delays_only_its_namespace(harness: OperatorHarness) -> None:
     operator = harness.start_operator()
@@ -70,7 +69,6 @@ async def test_hanging_webhook_delays_only_its_namespace(harness: OperatorHarnes
         assert operator.count("workqueue_depth") > 30, "the jobs that were submitted earlier are still waiting"
 
 
-@pytest.mark.more
 @pytest.mark.usefixtures("neighbor")
 async def test_large_suspended_jobs_use_bounded_memory(harness: OperatorHarness) -> None:
     """Each job takes more than a megabyte once it is parsed."""

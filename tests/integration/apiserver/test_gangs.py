@@ -74,7 +74,6 @@ async def run_one_after_the_other(harness: OperatorHarness, *, scheduled: bool) 
     assert "PodsReleased" in harness.server.kubectl("get", "events", "-n", "team")
 
 
-@pytest.mark.more
 async def test_jobs_that_split_a_quota_both_finish(
     harness: OperatorHarness, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -104,7 +103,6 @@ async def test_jobs_that_split_a_quota_both_finish(
         kubectl("delete", "quota", "--all", "-n", "team")
 
 
-@pytest.mark.more
 async def test_jobs_that_split_a_node_both_finish(
     harness: OperatorHarness, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -124,7 +122,6 @@ async def test_jobs_that_split_a_node_both_finish(
         harness.server.kubectl("delete", "nodes", "--all")
 
 
-@pytest.mark.more
 async def test_drain_takes_one_worker_at_a_time(harness: OperatorHarness, tmp_path: Path) -> None:
     def evict(name: str) -> str:
         body = {"apiVersion": "policy/v1", "kind": "Eviction", "metadata": {"name": name, "namespace": "team"}}
@@ -168,7 +165,6 @@ async def test_drain_takes_one_worker_at_a_time(harness: OperatorHarness, tmp_pa
         await harness.driver.until(lambda: not harness.server.kubectl("get", "pdb", "-n", "team", "-o", "name"))
 
 
-@pytest.mark.more
 async def test_stuck_replacement_ends_the_budget(harness: OperatorHarness, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("DISTTRAIN_GANG_RECOVERY_TIMEOUT", "5")
     harness.start_operator()
@@ -180,7 +176,6 @@ async def test_stuck_replacement_ends_the_budget(harness: OperatorHarness, monke
     assert await count_pods(harness, "mnist") == 2
 
 
-@pytest.mark.more
 async def test_job_keeps_its_node_during_a_scale_up(harness: OperatorHarness, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("DISTTRAIN_GANG_TIMEOUT", "3")
     harness.start_operator()
@@ -223,7 +218,6 @@ def build_pod_group_crd(group: str, version: str, fields: dict[str, str]) -> Raw
     }
 
 
-@pytest.mark.more
 @pytest.mark.parametrize(
     ("scheduler", "scheduler_name", "expected", "section", "key"),
     [
@@ -277,7 +271,6 @@ async def test_pods_wait_for_pod_group_of_other_scheduler(
         harness.server.apply(*render_rbac())
 
 
-@pytest.mark.more
 async def test_queue_in_annotation_is_a_warning_until_removed(harness: OperatorHarness) -> None:
     harness.start_operator()
     await harness.run_job("mnist")

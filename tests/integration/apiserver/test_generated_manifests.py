@@ -14,7 +14,7 @@ from disttrain_operator.kube.kinds import JOBS, Kind, Raw
 from support.generated_manifests import RUNTIMES, generate_job, generate_runtime
 from support.harness.operator_harness import OperatorHarness
 
-pytestmark = [pytest.mark.server, pytest.mark.more, pytest.mark.timeout(3600)]
+pytestmark = [pytest.mark.server, pytest.mark.timeout(3600)]
 
 BATCH = 500
 REFUSED = "refused by the API server"

@@ -27,7 +27,6 @@ def helm(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Helm]:
         yield Helm(server.kubeconfig("admin"), "disttrain-system")
 
 
-@pytest.mark.more
 def test_release_lifecycle_keeps_crd_jobs_and_certificate(helm: Helm) -> None:
     helm("install", "first", str(CHART), IMAGE, "--create-namespace")
     job = {
@@ -59,7 +58,6 @@ def test_release_lifecycle_keeps_crd_jobs_and_certificate(helm: Helm) -> None:
     helm("uninstall", "second")  # Only one release can watch all namespaces.
 
 
-@pytest.mark.more
 def test_quickstart_installs_the_image_that_it_has_built(tmp_path: Path) -> None:
     """The README has the same commands. The release gets its own server, because it would own the CRDs."""
     blocks = read_marked_blocks(QUICKSTART)

@@ -65,7 +65,6 @@ def mesh(server: ApiServer) -> Iterator[None]:
     server.kubectl("delete", "mutatingadmissionpolicy,mutatingadmissionpolicybinding", "mesh")
 
 
-@pytest.mark.more
 async def test_failed_init_container_is_reported_and_charged(harness: OperatorHarness, mesh: None) -> None:
     harness.start_operator()
     await harness.submit("mnist")

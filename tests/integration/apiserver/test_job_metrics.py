@@ -11,7 +11,7 @@ from disttrain_contract.messages import Progress
 from support.harness.operator_harness import OperatorHarness
 from support.harness.prometheus import list_dashboard_queries, run_prometheus
 
-pytestmark = [pytest.mark.server, pytest.mark.more]
+pytestmark = pytest.mark.server
 
 
 async def test_series_survive_failover_and_end_with_job(harness: OperatorHarness, tmp_path: Path) -> None:

@@ -83,7 +83,6 @@ def is_lagging(pair: ServerPair, incarnation: int) -> bool:
     return incarnation_at(pair.lagging) < incarnation
 
 
-@pytest.mark.more
 async def test_lagging_server_causes_no_pod_restart_or_double_charge(
     pair: ServerPair, harness: OperatorHarness, lag: None
 ) -> None:

@@ -16,7 +16,6 @@ from disttrain.sdk.errors import BadInput
 from disttrain.sdk.helper_pods import add_job_labels
 from disttrain.sdk.run.options import JobOptions
 from disttrain.sdk.run.starter import RunStarter
-from support.cases import more
 from support.harness.apiserver import ApiServer
 from support.harness.operator_harness import OperatorHarness
 from support.snapshots import NOW
@@ -110,16 +109,14 @@ async def test_limit_range(harness: OperatorHarness, rules: Rules) -> None:
     [
         (QUOTA, None, "0.2", "0.2"),
         (QUOTA, None, None, "(--cpus)"),
-        *more(
-            ({"requests.cpu": "8", "limits.ephemeral-storage": "1Gi"}, None, "1", None),
-            (QUOTA, {"type": "Container", "default": {"cpu": "500m"}}, "1", "1"),
-            (QUOTA, {"type": "Container", "default": {"cpu": "16"}}, "1", "1"),
-            (QUOTA, None, "9", "lower spec.resources (--cpus)"),
-            ({"limits.cpu": "500m", "limits.memory": "2Gi"}, None, "0.5", "0.5"),
-            (None, {"type": "Container", "max": {"cpu": "500m"}}, "1", "set --cpus"),
-            (None, {"type": "Container", "maxLimitRequestRatio": {"cpu": "2"}}, "1", "1"),
-            (None, {"type": "Pod", "max": {"cpu": "2"}}, "1", "1"),
-        ),
+        ({"requests.cpu": "8", "limits.ephemeral-storage": "1Gi"}, None, "1", None),
+        (QUOTA, {"type": "Container", "default": {"cpu": "500m"}}, "1", "1"),
+        (QUOTA, {"type": "Container", "default": {"cpu": "16"}}, "1", "1"),
+        (QUOTA, None, "9", "lower spec.resources (--cpus)"),
+        ({"limits.cpu": "500m", "limits.memory": "2Gi"}, None, "0.5", "0.5"),
+        (None, {"type": "Container", "max": {"cpu": "500m"}}, "1", "set --cpus"),
+        (None, {"type": "Container", "maxLimitRequestRatio": {"cpu": "2"}}, "1", "1"),
+        (None, {"type": "Pod", "max": {"cpu": "2"}}, "1", "1"),
     ],
 )
 def test_run_sets_required_limits_or_refuses(
@@ -140,7 +137,6 @@ def test_run_sets_required_limits_or_refuses(
         rules.open_volumes({})
 
 
-@pytest.mark.more
 def test_run_leaves_a_full_quota_to_the_operator(rules: Rules) -> None:
     rules.add_quota(QUOTA, used={"limits.cpu": "8"})
     options = JobOptions(command=("true",), image="a", directory=None, claim="rule", cpus="1", memory="1Gi")
@@ -148,7 +144,6 @@ def test_run_leaves_a_full_quota_to_the_operator(rules: Rules) -> None:
     assert job.spec["resources"]["limits"]["cpu"] == "1"
 
 
-@pytest.mark.more
 async def test_invalid_image_name(harness: OperatorHarness, rules: Rules) -> None:
     image = "Registry.example.com/Team/Train:{{tag}}"
     with pytest.raises(BadInput, match="invalid image name"):
@@ -158,7 +153,6 @@ async def test_invalid_image_name(harness: OperatorHarness, rules: Rules) -> Non
     assert image in (await harness.condition("unfilled", "Failed", "True"))["message"]
 
 
-@pytest.mark.more
 async def test_assigned_user_ids(harness: OperatorHarness, rules: Rules, monkeypatch: pytest.MonkeyPatch) -> None:
     finding = rules.require(
         "!has(object.spec.securityContext.runAsUser) && !has(object.spec.securityContext.fsGroup) && "
@@ -174,7 +168,6 @@ async def test_assigned_user_ids(harness: OperatorHarness, rules: Rules, monkeyp
     assert rules.check("pods").status == "ok"
 
 
-@pytest.mark.more
 def test_policy_requires_the_settings_of_workers(rules: Rules) -> None:
     rules.require(
         "'team' in object.metadata.labels && has(object.spec.nodeSelector) && "
@@ -186,7 +179,6 @@ def test_policy_requires_the_settings_of_workers(rules: Rules) -> None:
     rules.open_volumes(add_job_labels(spec, {"labels": {"team": "a"}}))
 
 
-@pytest.mark.more
 def test_doctor_checks_dns(rules: Rules) -> None:
     metadata = {"namespace": "kube-system", "labels": {"kubernetes.io/service-name": "kube-dns"}}
     for is_ready, status in ((False, "error"), (True, "ok")):

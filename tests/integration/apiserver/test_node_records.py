@@ -31,7 +31,6 @@ def node(server: ApiServer) -> Iterator[None]:
     server.kubectl("delete", "nodes", "--all")
 
 
-@pytest.mark.more
 async def test_record_outlives_job_and_operator_until_cleared(
     harness: OperatorHarness, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -69,7 +68,6 @@ async def test_record_outlives_job_and_operator_until_cleared(
     assert 'resource="configmaps",verb="update"' not in operator.get("/metrics")
 
 
-@pytest.mark.more
 @pytest.mark.parametrize("expected", ["node-2", "node-1"])
 async def test_job_leaves_preferred_node_if_there_is_another(
     harness: OperatorHarness, tmp_path: Path, expected: str

@@ -16,7 +16,6 @@ from disttrain_contract.agent_protocol import AgentState, Report
 from disttrain_contract.messages import Progress
 from disttrain_operator.kube.kinds import JOBS, PODS, Raw
 from disttrain_runtime.agent.reporting.operator_client import OperatorClient, OperatorEndpoint
-from support.cases import more
 from support.cli import run_cli
 from support.harness import operator_process
 from support.harness.agent_server import make_certificates
@@ -26,7 +25,6 @@ from support.helm import CHART, Helm
 pytestmark = [pytest.mark.server, pytest.mark.timeout(600)]
 
 
-@pytest.mark.more
 async def test_running_job_learns_new_ca(
     harness: OperatorHarness, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -74,7 +72,6 @@ async def test_running_job_learns_new_ca(
         await asyncio.gather(connection, return_exceptions=True)
 
 
-@pytest.mark.more
 async def test_pod_with_a_moved_tag_is_replaced(harness: OperatorHarness) -> None:
     driver = harness.driver
     first, second = (f"sha256:{digit * 64}" for digit in "12")
@@ -91,7 +88,6 @@ async def test_pod_with_a_moved_tag_is_replaced(harness: OperatorHarness) -> Non
     assert (await driver.job("moved"))["status"]["image"] == {"name": "trainer:1", "digest": first, "pinned": True}
 
 
-@pytest.mark.more
 async def test_syncs_do_not_disturb_job(harness: OperatorHarness) -> None:
     driver = harness.driver
     kubectl = harness.server.kubectl
@@ -134,7 +130,7 @@ def strip_like_velero(obj: Raw) -> Raw:
     return {"apiVersion": obj["apiVersion"], "kind": obj["kind"], "metadata": kept, "spec": obj["spec"]}
 
 
-@pytest.mark.parametrize("has_status", [False, *more(True)])
+@pytest.mark.parametrize("has_status", [False, True])
 async def test_restored_job_replaces_restored_pods(harness: OperatorHarness, has_status: bool) -> None:
     driver = harness.driver
     harness.start_operator()
@@ -163,7 +159,6 @@ async def test_restored_job_replaces_restored_pods(harness: OperatorHarness, has
     assert (await driver.job("mnist"))["status"]["attempts"] == 0
 
 
-@pytest.mark.more
 async def test_cli_warns_while_operator_is_down(
     harness: OperatorHarness, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
 ) -> None:

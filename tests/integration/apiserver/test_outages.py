@@ -21,7 +21,6 @@ def uids(pods: list[Raw]) -> set[str]:
     return {pod["metadata"]["uid"] for pod in pods}
 
 
-@pytest.mark.more
 async def test_brief_api_server_hang_only_delays_recovery(harness: OperatorHarness) -> None:
     operator = harness.start_operator()
     agents = await harness.run_job("mnist")
@@ -37,7 +36,6 @@ async def test_brief_api_server_hang_only_delays_recovery(harness: OperatorHarne
     assert (await harness.driver.job("mnist"))["status"]["attempts"] == 1
 
 
-@pytest.mark.more
 async def test_api_server_outage_restarts_operator_but_not_training(harness: OperatorHarness) -> None:
     first = harness.start_operator()
     agents = await harness.run_job("mnist")
@@ -60,7 +58,6 @@ async def test_api_server_outage_restarts_operator_but_not_training(harness: Ope
     await harness.form_group("mnist", agents, incarnation=2)
 
 
-@pytest.mark.more
 async def test_etcd_hang_and_restart_only_delay_recovery(harness: OperatorHarness) -> None:
     harness.start_operator()
     agents = await harness.run_job("mnist", spread=True)
@@ -100,7 +97,6 @@ def back_up_etcd(server: ApiServer, copy: Path) -> None:
     server.wait_ready()
 
 
-@pytest.mark.more
 async def test_job_recovers_after_etcd_restore(harness: OperatorHarness, tmp_path: Path) -> None:
     harness.start_operator()
     agents = await harness.run_job("mnist")

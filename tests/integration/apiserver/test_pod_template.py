@@ -90,7 +90,6 @@ async def test_explain_agrees_with_the_operator(
             assert error in (await harness.condition(name, "Failed", "True", seconds=30))["message"]
 
 
-@pytest.mark.more
 async def test_full_quota_waits(harness: OperatorHarness) -> None:
     server = harness.server
     server.kubectl("create", "quota", "full", "-n=team", "--hard=pods=0")
@@ -109,7 +108,6 @@ async def test_full_quota_waits(harness: OperatorHarness) -> None:
     await get_pod(harness, "waits-1")
 
 
-@pytest.mark.more
 @pytest.mark.usefixtures("privileged_namespace")
 async def test_host_access_needs_the_charts_permission(
     harness: OperatorHarness, monkeypatch: pytest.MonkeyPatch
@@ -136,7 +134,6 @@ async def test_host_access_needs_the_charts_permission(
     assert stored["containers"][0]["securityContext"]["capabilities"] == {"add": ["IPC_LOCK"]}
 
 
-@pytest.mark.more
 async def test_service_account_token_and_labels_reach_the_pod(harness: OperatorHarness) -> None:
     account = {"apiVersion": "v1", "kind": "ServiceAccount", "metadata": {"name": "trainer", "namespace": "team"}}
     harness.server.apply(account | {"automountServiceAccountToken": True})
@@ -152,7 +149,6 @@ async def test_service_account_token_and_labels_reach_the_pod(harness: OperatorH
         assert ("cost-center" in pod["metadata"]["labels"]) is expected
 
 
-@pytest.mark.more
 async def test_only_a_suspended_job_can_be_edited(harness: OperatorHarness) -> None:
     server, operator = harness.server, harness.start_operator()
     edits: Raw = {
@@ -187,7 +183,6 @@ async def test_only_a_suspended_job_can_be_edited(harness: OperatorHarness) -> N
     assert "patched" in patch(server, "new", resources={"limits": {"memory": "2Gi"}}, workers=1)
 
 
-@pytest.mark.more
 async def test_reserved_ports_are_used_and_sidecar_is_stopped(harness: OperatorHarness) -> None:
     harness.start_operator()
     await harness.submit("meshed", workers=1, **pod_spec(containers=[{"name": "proxy", "image": "p"}]))

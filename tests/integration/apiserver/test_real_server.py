@@ -105,7 +105,6 @@ async def test_printer_columns(harness: OperatorHarness) -> None:
     assert table[1].split()[:3] == ["mnist", "Running", "2/2"]
 
 
-@pytest.mark.more
 async def test_operator_kill_does_not_touch_running_job(harness: OperatorHarness) -> None:
     first = harness.start_operator()
     agents = await harness.run_job("mnist")
@@ -152,7 +151,6 @@ async def test_next_leader_handles_failure_during_downtime(harness: OperatorHarn
     assert len(await harness.driver.pods("mnist")) == 2
 
 
-@pytest.mark.more
 async def test_standby_replaces_lost_pod(harness: OperatorHarness) -> None:
     harness.start_operator()
     await harness.submit("mnist", standby=1)
@@ -195,7 +193,6 @@ async def test_elastic_job_shrinks_and_only_it_can_be_scaled(harness: OperatorHa
     assert "spec.workers can be changed only while the job is suspended or has spec.elastic" in refused
 
 
-@pytest.mark.more
 async def test_zero_job_keeps_its_size(harness: OperatorHarness) -> None:
     harness.start_operator()
     agents = await harness.run_job("mnist", elastic={"minWorkers": 1, "maxWorkers": 3})
@@ -220,7 +217,6 @@ async def test_zero_job_keeps_its_size(harness: OperatorHarness) -> None:
         assert "DeepSpeed ZeRO" in edit("patch", "--type=merge", "-p", patch)
 
 
-@pytest.mark.more
 async def test_script_runs_only_at_its_sizes(harness: OperatorHarness) -> None:
     harness.start_operator()
     await harness.submit("mnist", workers=4, elastic={"minWorkers": 1, "maxWorkers": 4})
@@ -247,7 +243,6 @@ async def test_script_runs_only_at_its_sizes(harness: OperatorHarness) -> None:
     assert "must be one of" in edit("patch", "--type=merge", "-p", '{"spec": {"recovery": {"allowBatchChange": null}}}')
 
 
-@pytest.mark.more
 async def test_deleted_pod_is_recreated(harness: OperatorHarness) -> None:
     harness.start_operator()
     await harness.run_job("mnist")
@@ -286,7 +281,6 @@ async def test_follower_rejects_agents_and_takes_over_after_sigterm(harness: Ope
     )
 
 
-@pytest.mark.more
 async def test_frozen_leader_exits_when_it_resumes(harness: OperatorHarness) -> None:
     first = harness.start_operator("operator-0")
     await harness.run_job("mnist")
@@ -308,7 +302,6 @@ async def test_token_without_pod_is_rejected(harness: OperatorHarness) -> None:
     await harness.driver.until(lambda: 401 in impostor.refused)
 
 
-@pytest.mark.more
 async def test_operator_waits_for_crd(harness: OperatorHarness) -> None:
     crd = apiserver.REPOSITORY / "crds"
     harness.server.kubectl("delete", "-f", str(crd), "--wait=true")
@@ -323,7 +316,6 @@ async def test_operator_waits_for_crd(harness: OperatorHarness) -> None:
     await harness.run_job("mnist")
 
 
-@pytest.mark.more
 async def test_suspend_deletes_pods_and_resume_restarts(harness: OperatorHarness) -> None:
     harness.start_operator()
     agents = await harness.run_job("mnist")

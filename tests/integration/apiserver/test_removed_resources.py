@@ -30,7 +30,6 @@ def remove_permission(rights: list[dict[str, Any]], resource: str, verb: str) ->
     return found
 
 
-@pytest.mark.more
 async def test_missing_pod_permission_is_reported_until_restored(harness: OperatorHarness) -> None:
     operator, rights = harness.start_operator(), apiserver.render_rbac()
     agents = await harness.run_job("mnist")
@@ -57,7 +56,6 @@ async def get_rejection(harness: OperatorHarness) -> dict[str, Any] | None:
     return ready if ready["reason"] == "PodRefused" else None
 
 
-@pytest.mark.more
 async def test_missing_lease_permission_stops_operator_but_not_training(harness: OperatorHarness) -> None:
     first = harness.start_operator()
     agents = await harness.run_job("mnist")
@@ -74,7 +72,6 @@ async def test_missing_lease_permission_stops_operator_but_not_training(harness:
     assert all(a.assignment is not None and a.assignment.stop is None for a in agents)
 
 
-@pytest.mark.more
 async def test_second_crd_version_does_not_affect_running_job(harness: OperatorHarness) -> None:
     operator = harness.start_operator()
     agents = await harness.run_job("mnist")
@@ -93,7 +90,6 @@ async def test_second_crd_version_does_not_affect_running_job(harness: OperatorH
         harness.server.apply(crd)
 
 
-@pytest.mark.more
 async def test_operator_works_after_crd_is_recreated(harness: OperatorHarness) -> None:
     harness.start_operator()
     await harness.run_job("mnist")
@@ -115,7 +111,6 @@ async def test_operator_works_after_crd_is_recreated(harness: OperatorHarness) -
     await again
 
 
-@pytest.mark.more
 async def test_namespace_deletion_removes_only_its_jobs(harness: OperatorHarness) -> None:
     operator = harness.start_operator()
     await harness.run_job("mnist")

@@ -57,7 +57,6 @@ async def start_scheduled_pod(harness: OperatorHarness, name: str) -> SimulatedA
     return harness.agents[-1]
 
 
-@pytest.mark.more
 async def test_job_survives_operator_oom_kill(harness: OperatorHarness) -> None:
     first = harness.start_operator()
     agents = await harness.run_job("mnist")

@@ -75,7 +75,6 @@ async def test_editing_a_runtime_changes_only_new_jobs(harness: OperatorHarness)
     assert (await harness.driver.job("old"))["status"]["runtime"]["generation"] == 1
 
 
-@pytest.mark.more
 async def test_job_waits_for_its_runtime_and_then_keeps_it(
     harness: OperatorHarness, capfd: pytest.CaptureFixture[str]
 ) -> None:
@@ -138,7 +137,6 @@ def open_namespace(server: ApiServer) -> str:
     return "rdma"
 
 
-@pytest.mark.more
 @pytest.mark.parametrize("file", EXAMPLES, ids=lambda file: file.stem)
 def test_example_passes_server_dry_run(
     server: ApiServer, open_namespace: str, file: Path, tmp_path: Path, capfd: pytest.CaptureFixture[str]

@@ -14,7 +14,6 @@ from support.harness.operator_harness import OperatorHarness
 pytestmark = [pytest.mark.server, pytest.mark.timeout(300)]
 
 
-@pytest.mark.more
 async def test_manifests_are_accepted_and_select_their_pods(harness: OperatorHarness) -> None:
     manifests = read_manifests(ROOT / "examples" / "servers" / "README.md")
     harness.start_operator()

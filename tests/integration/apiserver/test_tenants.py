@@ -193,7 +193,6 @@ def test_operator_writes_only_objects_of_jobs(operator: Account, server: ApiServ
     server.kubectl("delete", "dtj,pods", "--all", "-n", "tenant-plain")
 
 
-@pytest.mark.more
 async def test_job_runs_under_the_policies_and_is_isolated(operator: Account, harness: OperatorHarness) -> None:
     process = harness.start_operator()
     first = await harness.run_job("first", checkpoint={"volume": {"size": "1Gi"}})

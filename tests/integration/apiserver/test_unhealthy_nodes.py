@@ -74,7 +74,6 @@ async def test_worker_moves_once_there_is_room(
         kubectl("delete", "nodes", "--all")
 
 
-@pytest.mark.more
 async def test_only_worker_leaves_node_that_is_not_ready(
     harness: OperatorHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -103,7 +102,6 @@ async def test_only_worker_leaves_node_that_is_not_ready(
         kubectl("delete", "nodes", "--all")
 
 
-@pytest.mark.more
 async def test_job_deletion_ends_handover(harness: OperatorHarness) -> None:
     kubectl = harness.server.kubectl
     harness.start_operator()

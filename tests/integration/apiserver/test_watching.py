@@ -198,7 +198,6 @@ async def test_expired_watch_restarts_with_list(rig: Rig) -> None:
         await rig.until(lambda: rig.cache.job(KEY) is None)
 
 
-@pytest.mark.more
 async def test_watch_with_only_bookmarks_fails_liveness(rig: Rig) -> None:
     end = asyncio.Event()
 
@@ -246,7 +245,6 @@ async def test_frozen_watch_connection_fails_liveness(rig: Rig) -> None:
     await proxy.stop()
 
 
-@pytest.mark.more
 async def test_deleted_namespace_does_not_block_others(rig: Rig, monkeypatch: pytest.MonkeyPatch) -> None:
     """The operator starts without the forbidden namespace, and exits cleanly once it is accessible again."""
     monkeypatch.setattr(resync, "ACCESS_CHECK_SECONDS", 0.1)

@@ -9,7 +9,7 @@ from benchmarks.detection.jobs import run_trial
 from benchmarks.detection.programs import TRIALS
 from benchmarks.detection.trial import Trial
 
-pytestmark = [pytest.mark.torch, pytest.mark.more]
+pytestmark = pytest.mark.torch
 
 
 def test_lost_state_is_reported(tmp_path: Path) -> None:

@@ -11,7 +11,6 @@ from benchmarks.no_harm.shapes import Shape
 pytestmark = pytest.mark.torch
 
 
-@pytest.mark.more
 @pytest.mark.parametrize("program", ["loop", "trainer", "lightning"])
 def test_job_matches_torchrun(program: str, tmp_path: Path) -> None:
     seconds = 0.8 if program == "loop" else 0  # The stack of a step this long is sampled, alike in all programs.

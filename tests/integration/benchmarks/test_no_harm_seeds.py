@@ -27,7 +27,6 @@ HABITS = {
 }
 
 
-@pytest.mark.more
 @pytest.mark.parametrize("seed", HABITS)
 def test_script_is_not_worse_than_under_torchrun(seed: int, tmp_path: Path) -> None:
     # A process has one fork server, and the ranks of other tests need other modules in it.

@@ -88,7 +88,6 @@ def test_adapter_is_exported_without_downloading_its_base(cli: Cli, job_dir: Pat
     assert load(result.path / "base/model.safetensors") == {"weight": [1.0, 1.0]}
 
 
-@pytest.mark.more
 def test_checkpoint_that_the_job_deletes_is_replaced_by_the_next(cli: Cli, job_dir: Path, pods: VolumePods) -> None:
     old = write_task_checkpoint(job_dir, 10)
 
@@ -118,7 +117,6 @@ def test_local_runs_and_folders(cli: Cli, job_dir: Path) -> None:
     assert not Path("other").exists()
 
 
-@pytest.mark.more
 def test_unknown_job_points_to_its_local_run(cli: Cli, job_dir: Path) -> None:
     write_files(Path("disttrain-runs/train-20300101-120000"), {".disttrain/job.json": b"{}"})
     assert "add --local" in cli("export", "train", "out").err
@@ -204,7 +202,7 @@ def write_sharded_checkpoint(job_dir: Path, shard: str = "pytorch_model_fsdp_0/.
 @pytest.mark.torch
 @pytest.mark.parametrize(
     ("is_terminal", "answer", "is_read"),
-    [(False, "y", False), (True, "", False), pytest.param(True, "y", True, marks=pytest.mark.more)],
+    [(False, "y", False), (True, "", False), (True, "y", True)],
 )
 def test_unpickling_needs_consent(
     cli: Cli, job_dir: Path, monkeypatch: pytest.MonkeyPatch, is_terminal: bool, answer: str, is_read: bool
@@ -255,7 +253,6 @@ def test_memory_does_not_grow_with_the_model(tmp_path: Path) -> None:
     assert peak < result.size / 4
 
 
-@pytest.mark.more
 def test_client_needs_no_tensor_library(tmp_path: Path) -> None:
     write_task_checkpoint(tmp_path / "job", 1, ADAPTER)
     block = "import sys; sys.modules.update(dict.fromkeys(('torch', 'numpy', 'safetensors')))"

@@ -22,7 +22,6 @@ from disttrain.sdk.execute import ExecPipe
 from disttrain.sdk.transport import Request, Response
 from disttrain_contract.history import HistoryRecord, RecordKind, encode_record
 from support.api_objects import condition, event, pod
-from support.cases import keep_first_in_ci
 from support.cli import Cli
 from support.fakes.api import JOBS, FakeApi, until
 from support.fakes.volume_pods import VolumePods
@@ -317,7 +316,7 @@ def test_resume(cli: Cli, cluster: FakeCluster) -> None:
     assert len(cluster.list(CLAIMS)) == 1 and len(list(cluster.volumes.glob("*/first/sources/*.gz"))) == 2
 
 
-@pytest.mark.parametrize(("status", "code"), keep_first_in_ci([(SUCCEEDED, 0), (FAILED, 1)]))
+@pytest.mark.parametrize(("status", "code"), [(SUCCEEDED, 0), (FAILED, 1)])
 def test_logs_and_result(cli: Cli, cluster: FakeCluster, status: dict[str, Any], code: int) -> None:
     def run_job() -> None:
         api = cluster.api

@@ -86,7 +86,6 @@ def test_requests_stay_in_the_namespace(pods: VolumePods, tmp_path: Path, job_id
     assert not pods.api.requests
 
 
-@pytest.mark.more
 def test_page_falls_back_to_the_status_without_the_volume(pods: VolumePods, tmp_path: Path) -> None:
     from playwright.sync_api import expect
 
@@ -117,7 +116,6 @@ def test_pod_log_can_be_searched_beyond_its_end(pods: VolumePods, tmp_path: Path
         assert source.read_log("ml/mnist", LogQuery(source="pods", search="STARTED"))["text"] == "[agent] started"
 
 
-@pytest.mark.more
 def test_page_works_for_a_viewer_and_through_an_outage(
     pods: VolumePods, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -146,7 +144,6 @@ def test_page_works_for_a_viewer_and_through_an_outage(
     assert not pods.created
 
 
-@pytest.mark.more
 def test_page_shows_the_use_of_gpus(pods: VolumePods, tmp_path: Path) -> None:
     from playwright.sync_api import expect
 
@@ -160,7 +157,6 @@ def test_page_shows_the_use_of_gpus(pods: VolumePods, tmp_path: Path) -> None:
         expect(worker).to_contain_text("GPU 1: not reported by the driver")
 
 
-@pytest.mark.more
 def test_page_reads_a_bucket(pods: VolumePods, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     from playwright.sync_api import expect
 

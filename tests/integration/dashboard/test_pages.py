@@ -23,8 +23,6 @@ from disttrain_runtime.agent.reporting.history import HistoryWriter
 from support.api_objects import condition, pod
 from support.harness.dashboard import open_page
 
-pytestmark = pytest.mark.more
-
 CREATED = "2020-01-02T00:00:00Z"
 FAILED = {"state": "Failed", "conditions": [condition("Failed", "True", "BudgetExhausted", "it has failed")]}
 SUCCEEDED = {"state": "Succeeded", "conditions": [condition("Succeeded", "True", "WorkersFinished")]}

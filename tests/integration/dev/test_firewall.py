@@ -76,7 +76,6 @@ def node() -> Iterator[Node]:
         yield Node(processes)
 
 
-@pytest.mark.more
 def test_rules_drop_what_policies_do_not_allow(node: Node) -> None:
     job = make_parsed_job()
     monitoring = {"matchExpressions": [{"key": "role", "operator": "In", "values": ["monitoring"]}]}

@@ -51,21 +51,13 @@ def find_files(names: tuple[str, ...]) -> set[Path]:
     return {file for path in paths for file in (path.rglob("test_*.py") if path.is_dir() else [path])}
 
 
-@pytest.mark.parametrize(
-    ("levels", "more", "release"),
-    [
-        (["quick", "integration"], False, False),
-        (["all"], False, False),
-        (["all"], True, False),
-        (["release"], False, True),
-        (["release"], True, True),
-    ],
-)
-def test_each_test_is_in_one_part(levels: list[str], more: bool, release: bool) -> None:
+@pytest.mark.parametrize(("level", "slow"), list(itertools.product(["all", "release"], [False, True])))
+def test_each_test_is_in_one_part(level: str, slow: bool) -> None:
     files = find_files(("tests",))
     marked = {file for file in files if re.search(r"\bmark\.quick\b", file.read_text())}
     for quick, disruptive in itertools.product([False, True], repeat=2):
-        runs = count_runs(levels, {"quick": quick, "disruptive": disruptive, "more": more, "release": release})
+        markers = {"quick": quick, "disruptive": disruptive, "slow": slow, "release": level == "release"}
+        runs = count_runs([level], markers | {"cluster": True})
         assert not {file: runs[file] for file in (marked if quick else files) if runs[file] != 1}
 
 
@@ -79,8 +71,8 @@ def test_selected_paths_exist() -> None:
 
 
 def test_ci_runs_every_part() -> None:
-    named = re.findall(r"make test-integration PARTS='(.*)'", (REPOSITORY / ".ci/run").read_text())
-    assert sorted(" ".join(named).split()) == sorted(LEVELS["integration"].parts)
+    named = re.findall(r"make test-all PARTS='(.*)'", (REPOSITORY / ".ci/run").read_text())
+    assert sorted(" ".join(named).split()) == sorted(LEVELS["all"].parts)
 
 
 def test_scheduled_workflow_runs_every_part() -> None:

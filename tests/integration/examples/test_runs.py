@@ -37,7 +37,6 @@ def torchrun(*args: str, **env: str) -> str:
     return result.stdout
 
 
-@pytest.mark.more
 def test_digits_runs_under_torchrun(tmp_path: Path) -> None:
     task = (
         "-m",
@@ -55,7 +54,6 @@ def test_digits_runs_under_torchrun(tmp_path: Path) -> None:
     assert sorted(p.name for p in (tmp_path / "checkpoints").iterdir()) == ["step-00000010", "step-00000015"]
 
 
-@pytest.mark.more
 def test_digits_reaches_90_percent_accuracy(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Ten epochs show that the model learns, although they do not reach the README's final accuracy."""
     config = RunConfig(
@@ -69,7 +67,6 @@ def test_digits_reaches_90_percent_accuracy(tmp_path: Path, monkeypatch: pytest.
     assert ranks.reports.progress.total_steps == 150
 
 
-@pytest.mark.more
 @pytest.mark.parametrize(
     ("entrypoint", "args", "chance"),
     [
@@ -88,7 +85,6 @@ def test_accuracy_exceeds_chance(
     assert ranks.reports.progress.metrics["accuracy"] > 1.3 * chance
 
 
-@pytest.mark.more
 def test_plain_script_resumes_from_checkpoint(tmp_path: Path) -> None:
     script = str(ROOT / "examples" / "text" / "train.py")
     first = torchrun(script, "--steps", "12", "--save-every", "5", "--batch", "4", DISTTRAIN_JOB_DIR=str(tmp_path))
@@ -99,13 +95,11 @@ def test_plain_script_resumes_from_checkpoint(tmp_path: Path) -> None:
     assert re.search(r"validation loss \d\.\d+ after 14 steps", resumed)
 
 
-@pytest.mark.more
 def test_ddp_example_learns_under_torchrun() -> None:
     output = torchrun("examples/ddp/train.py", "--epochs=5")
     assert re.search(r"test accuracy 0\.9\d+, weights sha256:", output), output
 
 
-@pytest.mark.more
 def test_pipeline_example_recovers_and_exports(tmp_path: Path) -> None:
     command = [str(ROOT / "examples/pipeline/train.py"), "--steps=600"]
     expected = re.findall(r"weights sha256:(\w+)", torchrun(*command))[0]

@@ -40,8 +40,6 @@ from support.harness.prometheus import (
 )
 from support.raw_objects import NOW, make_raw_job
 
-pytestmark = pytest.mark.more
-
 RULES = {rule["alert"]: rule for rule in yaml.safe_load(ALERTS)["groups"][0]["rules"]}
 MAX_JOBS = 2
 

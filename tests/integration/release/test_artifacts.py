@@ -88,7 +88,6 @@ def test_wheel_has_every_file_of_packages(wheel: Path) -> None:
         assert {name for name in archive.namelist() if ".dist-info/" not in name} == expected
 
 
-@pytest.mark.more
 @pytest.mark.parametrize("python", ["3.10", "3.14"])
 def test_runtime_has_three_dependencies(wheel: Path, tmp_path: Path, python: str) -> None:
     command = [UV, "pip", "compile", "--quiet", "--no-header", "--no-annotate", "--python-version", python, "-"]
@@ -97,7 +96,6 @@ def test_runtime_has_three_dependencies(wheel: Path, tmp_path: Path, python: str
     assert names == {"disttrain", "safetensors", "typing-extensions", "xxhash"}
 
 
-@pytest.mark.more
 def test_rich_13_satisfies_cli(wheel: Path, tmp_path: Path) -> None:
     """cached-path does not accept a newer one."""
     requirements = f"disttrain[cli] @ {wheel.as_uri()}\nrich<14"
@@ -106,14 +104,12 @@ def test_rich_13_satisfies_cli(wheel: Path, tmp_path: Path) -> None:
     )
 
 
-@pytest.mark.more
 @pytest.mark.torch
 def test_public_names_import_without_extras(runtime_venv: Path) -> None:
     process = run_in(runtime_venv, "python", "-c", IMPORT_RUNTIME, sysconfig.get_path("purelib"))
     assert process.stdout.startswith(str(runtime_venv)), process.stderr
 
 
-@pytest.mark.more
 def test_public_names_have_types(runtime_venv: Path) -> None:
     lines = [f"reveal_type(disttrain_runtime.{name})" for name in disttrain_runtime.__all__]
     program = "\n".join(["import disttrain_runtime", *lines, "disttrain_runtime.misspelled"])
@@ -123,13 +119,11 @@ def test_public_names_have_types(runtime_venv: Path) -> None:
     assert output.count("error:") == 1 and 'no attribute "misspelled"' in output, output
 
 
-@pytest.mark.more
 def test_command_names_missing_extra(runtime_venv: Path) -> None:
     process = run_in(runtime_venv, "disttrain", "list")
     assert process.returncode == 2 and "[cli]'" in process.stderr and "Traceback" not in process.stderr
 
 
-@pytest.mark.more
 @pytest.mark.server
 def test_installed_cli_works_without_checkout(wheel: Path, tmp_path: Path) -> None:
     install(f"{wheel}[cli]", venv := tmp_path / "venv")
@@ -148,7 +142,6 @@ def test_installed_cli_works_without_checkout(wheel: Path, tmp_path: Path) -> No
     assert job["status"]["state"] == "Succeeded"
 
 
-@pytest.mark.more
 @pytest.mark.server
 def test_packaged_chart_uses_released_images(tmp_path: Path) -> None:
     chart = package_chart(require_helm(), tmp_path, "registry.example.com/team", VERSION)
@@ -159,7 +152,6 @@ def test_packaged_chart_uses_released_images(tmp_path: Path) -> None:
     assert f"registry.example.com/team/trainer:{VERSION}" in text
 
 
-@pytest.mark.more
 def test_workflow_errors_are_found(tmp_path: Path, capfd: pytest.CaptureFixture[str]) -> None:
     steps = [{"run": "echo ${{ github.no_such_field }}"}, {"run": "rm -r $FOLDER"}]
     workflow = tmp_path / "bad.yaml"

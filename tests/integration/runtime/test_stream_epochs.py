@@ -20,7 +20,7 @@ from disttrain_runtime.recovery.data import states
 from disttrain_runtime.recovery.data.recorder import DataRecorder, EpochSource
 from disttrain_runtime.task.loop.stream_reader import StreamSource
 
-pytestmark = [pytest.mark.torch, pytest.mark.more]
+pytestmark = pytest.mark.torch
 
 BATCHES = 16
 PERSISTENT = {"num_workers": 2, "persistent_workers": True, "multiprocessing_context": "fork"}

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from support.cases import keep_first_in_ci
+from support.cases import slow_after_first
 
 pytest.importorskip("torch")
 
@@ -38,7 +38,7 @@ def first_batch(task: Task) -> Batch:
     return next(training_batches(task, order, [order.batch_slice(0, 0, 1)], torch.device("cpu")))
 
 
-@pytest.mark.parametrize("name", keep_first_in_ci(SMALL))
+@pytest.mark.parametrize("name", slow_after_first(SMALL))
 def test_ten_steps_lower_the_loss(name: str) -> None:
     task = build(name)
     batch = first_batch(task)

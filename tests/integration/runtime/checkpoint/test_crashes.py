@@ -9,8 +9,6 @@ from pathlib import Path
 
 import pytest
 
-from support.cases import keep_first_in_ci
-
 pytest.importorskip("torch")
 
 from disttrain_contract.messages import Checkpoint
@@ -52,7 +50,7 @@ def list_intact_steps(job: CheckpointDir) -> list[int]:
     return found
 
 
-@pytest.mark.parametrize("fault", keep_first_in_ci(["kill", "power"]))
+@pytest.mark.parametrize("fault", ["kill", "power"])
 def test_commit_survives_death_at_any_call(tmp_path: Path, fault: str) -> None:
     """After SIGKILL or a power failure, either the old or the new checkpoint is intact.
 
@@ -80,7 +78,6 @@ def test_commit_survives_death_at_any_call(tmp_path: Path, fault: str) -> None:
     assert reappeared == ({1} if fault == "power" else set()), "a power failure undoes unsynced renames"
 
 
-@pytest.mark.more
 @pytest.mark.parametrize("fault", ["kill", "power", str(errno.EIO)])
 def test_saving_same_step_again_never_loses_it(tmp_path: Path, fault: str) -> None:
     """A new rank 0 saves the step that its predecessor had already saved, and no other checkpoint exists."""

@@ -81,7 +81,6 @@ def test_restore_from_s3_after_volume_loss(job: CheckpointDir, s3: str, mirrors:
     assert list_remote_steps(connect(s3)) == [30, 20]
 
 
-@pytest.mark.more
 def test_step_replaced_during_upload_is_uploaded_again(
     job: CheckpointDir, tmp_path: Path, mirrors: list[Mirror]
 ) -> None:
@@ -119,7 +118,6 @@ def test_missing_bucket_is_reported(job: CheckpointDir, s3: str, mirrors: list[M
     assert "s3://nowhere/prefix" in event.message
 
 
-@pytest.mark.more
 def test_unreachable_store_is_reported_and_retried(
     job: CheckpointDir, s3: str, mirrors: list[Mirror], monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -121,12 +121,10 @@ def test_persistent_denial_is_final_only_for_a_new_job(bucket, job, tmp_path, mo
     assert (caught.value.failure_class in NEVER_RETRIED) == is_final
 
 
-@pytest.mark.more
 def test_denials_are_waited_out_in_each_phase(tmp_path):
     faults = [Fault("InvalidIdentityToken", count=4), Fault("AccessDenied", "checkpoints")]
     run_schedule({phase: [replace(fault) for fault in faults] for phase in PHASES}, tmp_path)
 
 
-@pytest.mark.more
 def test_random_schedule_loses_nothing(tmp_path):
     run_schedule(draw_schedule(0), tmp_path)

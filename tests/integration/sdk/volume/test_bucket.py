@@ -106,7 +106,6 @@ def test_damaged_object_is_refused(client: Client, worker: Worker, tmp_path: Pat
     assert not (tmp_path / "copy").exists()
 
 
-@pytest.mark.more
 @pytest.mark.parametrize("change", ["same size", "shorter", "longer"])
 def test_file_replaced_during_copy(
     client: Client, worker: Worker, pods: VolumePods, tmp_path: Path, change: str
@@ -122,7 +121,6 @@ def test_file_replaced_during_copy(
     assert client.download("mnist", "out/model", tmp_path / "copy").path.read_bytes() == new
 
 
-@pytest.mark.more
 def test_lost_connection_continues(client: Client, worker: Worker, pods: VolumePods, tmp_path: Path) -> None:
     pods.from_pod = lambda data, before: None if before > 1_500_000 else data
     result = client.download("mnist", "out/model", tmp_path / "copy")
@@ -130,7 +128,6 @@ def test_lost_connection_continues(client: Client, worker: Worker, pods: VolumeP
     assert result.transferred == len(WEIGHTS) and len(pods.created) > 1
 
 
-@pytest.mark.more
 def test_deleted_job(client: Client, worker: Worker, pods: VolumePods, server: S3Server) -> None:
     worker.save("logs/agents/agent-0.log", b"hello\n")
     del pods.api.objects[JOBS, "ml", "mnist"]
@@ -142,7 +139,6 @@ def test_deleted_job(client: Client, worker: Worker, pods: VolumePods, server: S
         assert [line.text for line in client._cluster.read_logs("mnist", storage=storage)] == ["hello"]
 
 
-@pytest.mark.more
 def test_checkpoints(client: Client, worker: Worker, tmp_path: Path) -> None:
     local = make_checkpoint_dir(worker.directory)
     commit_fake_checkpoint(local, 40)
@@ -153,7 +149,6 @@ def test_checkpoints(client: Client, worker: Worker, tmp_path: Path) -> None:
     assert client.checkpoints("mnist", verify=True)[0].integrity == "Damaged"
 
 
-@pytest.mark.more
 def test_outage_is_retried(client: Client, worker: Worker, pods: VolumePods, server: S3Server) -> None:
     is_retrying = Event()
 

@@ -11,7 +11,6 @@ import pytest
 
 from disttrain.sdk import BadInput, Client, DigestMismatch, NoSuchFile, VolumeError
 from disttrain.sdk.volume.destination import check_name, choose_target
-from support.cases import keep_first_in_ci
 from support.fakes.volume_pods import Filter, VolumePods
 from support.job_files import read_files, write_checkpoint, write_files
 
@@ -61,7 +60,6 @@ def test_interrupted_download_keeps_old_files_and_continues(client: Client, job_
     assert read_files(tmp_path / "out") == old | new
 
 
-@pytest.mark.more
 def test_partial_file_of_other_contents_is_not_continued(client: Client, job_dir: Path, tmp_path: Path) -> None:
     write_files(job_dir / "work", {"model.bin": WEIGHTS})
     with client.open_files("mnist") as files:
@@ -73,7 +71,6 @@ def test_partial_file_of_other_contents_is_not_continued(client: Client, job_dir
     assert read_files(tmp_path / "out") == {"m.bin": WEIGHTS[::-1]}
 
 
-@pytest.mark.more
 def test_lost_connections_are_continued(client: Client, pods: VolumePods, job_dir: Path, tmp_path: Path) -> None:
     write_files(job_dir / "work", {"model.bin": WEIGHTS})
     pods.from_pod = lambda data, before: None if before > 1.5 * MIB else data
@@ -116,7 +113,7 @@ def test_checkpoint_that_is_pruned_during_the_copy_arrives(
     assert not directory.exists() and read_files(tmp_path / "out") == expected
 
 
-@pytest.mark.parametrize("path", keep_first_in_ci(["@latest", "/checkpoints/step-00000010"]))
+@pytest.mark.parametrize("path", ["@latest", "/checkpoints/step-00000010"])
 def test_checkpoint_that_is_lost_with_the_connection(
     client: Client, pods: VolumePods, job_dir: Path, tmp_path: Path, path: str
 ) -> None:
@@ -137,7 +134,6 @@ def test_checkpoint_that_is_lost_with_the_connection(
         assert "mnist:@latest" in error.value.hint and not (tmp_path / "out/model.safetensors").exists()
 
 
-@pytest.mark.more
 def test_file_that_is_rewritten_is_copied_again_and_a_log_may_grow(
     client: Client, pods: VolumePods, job_dir: Path, tmp_path: Path
 ) -> None:

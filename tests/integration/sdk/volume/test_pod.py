@@ -18,7 +18,6 @@ from disttrain_contract import labels
 from disttrain_operator.manifests.pod import RuntimeImage
 from support.api_objects import pod
 from support.apiserver_errors import status_body
-from support.cases import keep_first_in_ci
 from support.fakes.api import until
 from support.fakes.volume_pods import VolumePods
 from support.job_files import write_files
@@ -88,7 +87,7 @@ def test_pods_of_killed_clients_are_deleted(client: Client, pods: VolumePods, jo
     pods.api.remove("pods", "in-use")
 
 
-@pytest.mark.parametrize("obstacle", keep_first_in_ci(["ReadWriteOncePod", "quota", "full node"]))
+@pytest.mark.parametrize("obstacle", ["ReadWriteOncePod", "quota", "full node"])
 def test_worker_is_used_if_no_pod_can_start(client: Client, pods: VolumePods, job_dir: Path, obstacle: str) -> None:
     write_files(job_dir / "work", {"a": b"data"})
     pods.api.put("pods", make_worker())
@@ -142,7 +141,6 @@ def test_missing_permission_is_named(
     assert f"to create {resource};" in refused.value.hint and "disttrain-editor" in refused.value.hint
 
 
-@pytest.mark.more
 def test_pod_ends_after_its_client(client: Client, pods: VolumePods, job_dir: Path, tmp_path: Path) -> None:
     with client.open_files("mnist") as files:
         files.list()

@@ -12,7 +12,6 @@ from disttrain.sdk import Client, NoSuchFile, VolumeError
 from disttrain.sdk.run.archive import LARGE_FILE_BYTES, pack_files
 from disttrain.sdk.run.files import select_files
 from disttrain_runtime.agent.preparation.files import unpack_archive
-from support.cases import keep_first_in_ci
 from support.fakes.api import until
 from support.fakes.volume_pods import VolumePods
 from support.job_files import read_files
@@ -26,7 +25,7 @@ def write_archive(path: Path, size: int) -> tuple[bytes, str]:
     return data, hashlib.sha256(data).hexdigest()
 
 
-@pytest.mark.parametrize("size", [MIB, pytest.param(100 * MIB, marks=pytest.mark.more)])
+@pytest.mark.parametrize("size", [MIB, 100 * MIB])
 def test_upload_is_stored_once_and_repaired(client: Client, pods: VolumePods, tmp_path: Path, size: int) -> None:
     claim, (data, digest) = pods.add_claim("disk"), write_archive(tmp_path / "a", size)
     with client._cluster.open_volume("disk", writable=True) as volume:
@@ -39,7 +38,7 @@ def test_upload_is_stored_once_and_repaired(client: Client, pods: VolumePods, tm
     assert read_files(claim) == {PATH: data} and len(pods.created) == 1
 
 
-@pytest.mark.parametrize("is_damaged", keep_first_in_ci([False, True]))
+@pytest.mark.parametrize("is_damaged", [False, True])
 def test_interrupted_upload_is_invisible_and_continues(
     client: Client, pods: VolumePods, tmp_path: Path, is_damaged: bool
 ) -> None:
@@ -61,7 +60,6 @@ def test_interrupted_upload_is_invisible_and_continues(
     assert seen[0] > 2 * MIB and read_files(claim) == {PATH: data}
 
 
-@pytest.mark.more
 def test_lost_connections_are_continued(client: Client, pods: VolumePods, tmp_path: Path) -> None:
     claim, (data, digest) = pods.add_claim("disk"), write_archive(tmp_path / "a", 4 * MIB)
     pods.to_pod = lambda piece, before: None if before > 2.5 * MIB else piece

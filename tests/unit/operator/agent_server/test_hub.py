@@ -245,7 +245,7 @@ async def test_silent_agent_loses_lease(rig: Rig, monkeypatch: pytest.MonkeyPatc
         await proxy.stop()
 
 
-@pytest.mark.more
+@pytest.mark.slow
 async def test_pings_renew_lease(rig: Rig) -> None:
     async with agent(rig, ping_interval=LEASE_SECONDS / 4):
         await rig.until(lambda: rig.view("a").connected)

@@ -39,7 +39,7 @@ from disttrain_operator.core.plan import plan
 from disttrain_operator.core.pod_problems import classify_wait
 from disttrain_operator.core.workers.group import is_active
 from disttrain_operator.manifests.status import to_wire
-from support.cases import chosen
+from support.cases import slow
 from support.snapshots import NOW, failed, make_job
 
 STEPS = 30
@@ -285,7 +285,7 @@ def run_round(sim: Sim, job: Job, lag: dict[str, Pod]) -> Job:
     return job
 
 
-@pytest.mark.parametrize("seed", chosen(range(20), 0, 1))
+@pytest.mark.parametrize("seed", [0, 1, *slow(*range(2, 20))])
 @pytest.mark.parametrize("fault_rate", [0.0, 0.05, 0.2])
 @pytest.mark.parametrize("spec", SPECS.values(), ids=SPECS.keys())
 def test_job_always_finishes(seed: int, fault_rate: float, spec: dict[str, object]) -> None:
@@ -336,7 +336,7 @@ def read_outcome(job: Job) -> tuple[str, str, str] | None:
     return (state, ends[0]["reason"], wire["completionTime"]) if ends else None
 
 
-@pytest.mark.parametrize("seed", chosen(range(20), 0))
+@pytest.mark.parametrize("seed", [0, *slow(*range(1, 20))])
 @pytest.mark.parametrize("reason", ENDINGS)
 def test_job_ends_in_one_final_outcome(seed: int, reason: str) -> None:
     state, fields, attributes = ENDINGS[reason]
@@ -363,7 +363,7 @@ def test_job_ends_in_one_final_outcome(seed: int, reason: str) -> None:
     assert plan(observe(sim, job, lag), sim.now).status.observed_generation == job.generation
 
 
-@pytest.mark.parametrize("seed", chosen(range(20), 0, 1))
+@pytest.mark.parametrize("seed", [0, 1, *slow(*range(2, 20))])
 @pytest.mark.parametrize("spec", SPECS.values(), ids=SPECS.keys())
 def test_group_converges_after_faults_stop(seed: int, spec: dict[str, object]) -> None:
     sim, lag, job = Sim(seed, 0.2, steps=10**9, max_faults=20), {}, make_job(max_failures=1000, **spec)
@@ -383,7 +383,7 @@ def test_group_converges_after_faults_stop(seed: int, spec: dict[str, object]) -
     assert steady == job.status
 
 
-@pytest.mark.parametrize("seed", chosen(range(20), 0, 1))
+@pytest.mark.parametrize("seed", [0, 1, *slow(*range(2, 20))])
 def test_node_scores_affect_only_placement(seed: int) -> None:
     sim, lag, job, steered = Sim(seed, 0.1, steps=10**9), {}, make_job(max_failures=1000, standby=1), 0
     for _ in range(100):
@@ -433,7 +433,7 @@ class DeadMountSim(Sim):
             pod.state, pod.failure = AgentState.FAILED, failed("OSError", kind, rank=pod.rank, ago=5.0)
 
 
-@pytest.mark.parametrize("seed", chosen(range(10), 0, 1))
+@pytest.mark.parametrize("seed", [0, 1, *slow(*range(2, 10))])
 @pytest.mark.parametrize("spec", SPECS.values(), ids=SPECS.keys())
 def test_snapshot_survives_replacement_of_all_pods(seed: int, spec: dict[str, object]) -> None:
     sim, lag, job = DeadMountSim(seed, 0.1, steps=10**9, max_faults=0), {}, make_job(**spec)

@@ -18,7 +18,7 @@ from disttrain_operator.core.conditions import ConditionType, is_true
 from disttrain_operator.core.model import Status
 from disttrain_operator.kube.errors import ClusterError, Conflict
 from disttrain_operator.kube.kinds import CLAIMS, JOBS, PODS, Raw
-from support.cases import keep_first_in_ci
+from support.cases import slow_after_first
 from support.fakes.kube import Fault, Write, crash_after, crash_before, done_but_failed, not_arrived, reply_lost
 from support.harness.cluster_simulator import STEPS, ClusterSimulator, delete_pod_fault, fail_rank_fault
 
@@ -146,7 +146,7 @@ def test_scenario_without_faults() -> None:
     assert verbs["update", "disttrainjobs"] <= 20
 
 
-@pytest.mark.parametrize("fault_name", keep_first_in_ci(FAULTS), ids=FAULTS)
+@pytest.mark.parametrize("fault_name", slow_after_first(FAULTS), ids=FAULTS)
 def test_fault_in_each_write(fault_name: str) -> None:
     for number in range(len(run_without_faults()[0].kube.writes)):
         sim, last = run_with_faults(frozenset({number}), FAULTS[fault_name])
@@ -156,7 +156,7 @@ def test_fault_in_each_write(fault_name: str) -> None:
             raise AssertionError(f"write {number}, {sim.kube.writes[number]}: {error}") from error
 
 
-@pytest.mark.parametrize("fault_name", keep_first_in_ci(FAULTS), ids=FAULTS)
+@pytest.mark.parametrize("fault_name", slow_after_first(FAULTS), ids=FAULTS)
 def test_faults_in_several_writes(fault_name: str) -> None:
     rng = random.Random(fault_name)
     for _ in range(15):

@@ -14,7 +14,7 @@ from disttrain_operator.core.diagnosis import failure
 from disttrain_operator.core.model import ObservedJob, RuleAction
 from disttrain_operator.kube.kinds import PODS, Raw
 from disttrain_operator.parsing import observe_pod
-from support.cases import more
+from support.cases import slow
 from support.harness.cluster_simulator import ClusterSimulator
 from support.raw_objects import ended, make_raw_pod
 from support.snapshots import make_job, running
@@ -52,7 +52,7 @@ def diagnose(container: Raw) -> failure.MemberFailure:
 
 @pytest.mark.parametrize(
     ("workers", "standby", "restart_operator"),
-    [(8, 0, False), (2, 1, True), *more((1, 0, False), (1, 0, True), (8, 0, True), (2, 1, False))],
+    [(8, 0, False), (2, 1, True), *slow((1, 0, False), (1, 0, True), (8, 0, True), (2, 1, False))],
 )
 async def test_no_pod_is_created_during_backoff(workers: int, standby: int, restart_operator: bool) -> None:
     recovery = {"rules": [{"onReason": "CodeError", "action": "RestartGroup"}]}

@@ -13,7 +13,7 @@ from support.scenarios.corruption import KINDS, run
 pytestmark = pytest.mark.torch
 
 
-@pytest.mark.more
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", KINDS)
 def test_damaged_checkpoints_are_never_accepted(tmp_path: Path, kind: str) -> None:
     outcomes = run(tmp_path / "job", count=600, seed=20, kind=kind)

@@ -269,7 +269,7 @@ def test_rank_with_other_data_saves_into_the_directory_of_rank_zero(tmp_path):
     assert zero.find_call_name() == other.find_call_name() == "call-0002"
 
 
-@pytest.mark.more
+@pytest.mark.slow
 def test_next_fold_takes_no_remote_checkpoint_of_a_finished_one(tmp_path):
     remote = f"file://{tmp_path}/bucket"
     first = start(tmp_path, remote=remote)
@@ -382,7 +382,7 @@ def test_failed_save_is_reported(tmp_path):
     assert Rank(tmp_path).restore().path is None
 
 
-@pytest.mark.more
+@pytest.mark.slow
 def test_upload_ignores_the_response_to_an_abandoned_one(tmp_path):
     rank = Rank(tmp_path, rank=1, remote=f"file://{tmp_path}/bucket")
     shard = bytes(SMALL_FILE_BYTES + 1)
@@ -501,7 +501,7 @@ def test_script_limit_waits_for_verification(tmp_path):
     assert list(last.parent.glob("step-*")) == [last]
 
 
-@pytest.mark.more
+@pytest.mark.slow
 def test_failed_upload_does_not_discard_unsaved_result(tmp_path):
     rank = start(tmp_path, remote=f"file://{tmp_path}/bucket")
     shutil.rmtree(tmp_path / "bucket")
@@ -601,7 +601,7 @@ def test_unusable_chosen_step_changes_nothing(tmp_path):
         start(tmp_path, uid="e", resume_from_step=10)
 
 
-@pytest.mark.parametrize("is_remote_only", [True, pytest.param(False, marks=pytest.mark.more)])
+@pytest.mark.parametrize("is_remote_only", [True, pytest.param(False, marks=pytest.mark.slow)])
 @pytest.mark.usefixtures("without_opacus")
 def test_bucket_keeps_spike_and_abandoned_steps(tmp_path, monkeypatch, is_remote_only):
     monkeypatch.setenv("DISTTRAIN_JOB_DIR", str(tmp_path))

@@ -17,7 +17,7 @@ from disttrain_runtime.recovery.snapshots.background import BackgroundCopy
 from disttrain_runtime.recovery.snapshots.schedule import RETRY_SNAPSHOTS
 from disttrain_runtime.recovery.snapshots.state_file import StateFile
 from disttrain_runtime.recovery.tracking.records import CheckedState
-from support.cases import more
+from support.cases import slow
 from support.scenarios import early_writers
 from support.scenarios.early_writers import MOMENTS, WRITERS, Counts, Rank, count_outcomes, open_rank
 
@@ -39,7 +39,7 @@ def run_steps(rank: Rank, count: int, before_update=lambda: None) -> list[bool]:
     return modes
 
 
-@pytest.mark.parametrize("name", [*FIRST_WRITERS, *more(*(name for name in WRITERS if name not in FIRST_WRITERS))])
+@pytest.mark.parametrize("name", [*FIRST_WRITERS, *slow(*(name for name in WRITERS if name not in FIRST_WRITERS))])
 def test_early_writer_tears_no_snapshot(name: str) -> None:
     counts = count_outcomes(WRITERS[name], CPU)
     assert counts.torn == 0

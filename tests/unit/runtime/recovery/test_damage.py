@@ -13,7 +13,7 @@ from disttrain_runtime.recovery.damage.suspects import Vote, find_minority, find
 from disttrain_runtime.recovery.damage.trace import GradientTrace
 from disttrain_runtime.recovery.damage.values import ValueCheck
 from disttrain_runtime.serialization.non_finite import ValueClass
-from support.cases import more
+from support.cases import slow
 
 pytestmark = pytest.mark.torch
 
@@ -69,7 +69,7 @@ def test_only_initial_infinities_are_intended(first, later, damage):
     assert check.find_damage({"weight": torch.tensor(later), "count": torch.arange(2)}) is damage
 
 
-@pytest.mark.parametrize("kind", ["plain", "reentrant", *more("compiled")])
+@pytest.mark.parametrize("kind", ["plain", "reentrant", *slow("compiled")])
 def test_trace_finds_first_damaged_step(kind):
     model, trace = torch.nn.Linear(2, 2), GradientTrace()
     forward = torch.compile(model, backend="aot_eager") if kind == "compiled" else model

@@ -35,7 +35,7 @@ SHARDED = Layout(2, shards=2, own_bytes=LARGE)
         pytest.param(Layout(1, 2, shards=2, own_bytes=LARGE), [], 2, id="one pod"),
         pytest.param(Layout(2), [0], 2, id="small"),
         pytest.param(Layout(2, shared_bytes=LARGE), [1], 2, id="replicated"),
-        pytest.param(Layout(4, shared_bytes=LARGE), [3], 2, id="replicated in turns", marks=pytest.mark.more),
+        pytest.param(Layout(4, shared_bytes=LARGE), [3], 2, id="replicated in turns", marks=pytest.mark.slow),
         pytest.param(SHARDED, [1], 2, id="sharded"),
         pytest.param(Layout(2, shared_bytes=LARGE, own_bytes=LARGE), [0], 2, id="mixed"),
         pytest.param(Layout(2, shared_bytes=LARGE), [], 1, id="replicated once"),
@@ -59,9 +59,9 @@ def test_all_ranks_die_at_each_point(layout: Layout, lost: list[int], generation
 @pytest.mark.parametrize(
     ("layout", "lost", "generations"),
     [
-        pytest.param(Layout(2, shared_bytes=LARGE), [1], 2, id="replicated", marks=pytest.mark.more),
-        pytest.param(Layout(4, shared_bytes=LARGE), [0], 2, id="alternate", marks=pytest.mark.more),
-        pytest.param(SHARDED, [1], 2, id="sharded", marks=pytest.mark.more),
+        pytest.param(Layout(2, shared_bytes=LARGE), [1], 2, id="replicated", marks=pytest.mark.slow),
+        pytest.param(Layout(4, shared_bytes=LARGE), [0], 2, id="alternate", marks=pytest.mark.slow),
+        pytest.param(SHARDED, [1], 2, id="sharded", marks=pytest.mark.slow),
         pytest.param(Layout(2, shared_bytes=LARGE), [], 1, id="alternate once"),
     ],
 )

@@ -484,7 +484,7 @@ def test_flag_is_not_restored_without_its_object(tmp_path):
     assert train([restart(lambda _: False, advance, tmp_path)], 1) == [[0]]
 
 
-@pytest.mark.more
+@pytest.mark.slow
 def test_metrics_that_share_their_state_count_once(tmp_path):
     from torchmetrics import MetricCollection, Precision, Recall
 

@@ -11,7 +11,7 @@ from torch.utils.data import DataLoader, Dataset
 
 from disttrain_runtime.distributed.group import SoloGroup
 from disttrain_runtime.recovery.data.recorder import DataRecorder, EpochSource, Match
-from support.cases import more
+from support.cases import slow
 
 pytest.importorskip("opacus")
 
@@ -62,7 +62,7 @@ def resume(case, state):
 
 
 @pytest.mark.parametrize(
-    "case", ["global generator", "own generator", "whole batches", "fixed sizes", *more("workers")]
+    "case", ["global generator", "own generator", "whole batches", "fixed sizes", *slow("workers")]
 )
 def test_pass_continues_after_each_batch(case):
     torch.manual_seed(0)

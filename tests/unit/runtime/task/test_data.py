@@ -126,7 +126,7 @@ class Exhausted(Noisy):
         raise StopIteration
 
 
-@pytest.mark.more
+@pytest.mark.slow
 @pytest.mark.parametrize("workers", [0, 1])
 def test_stop_iteration_does_not_end_training(workers: int) -> None:
     task = make_task(train_data=Exhausted(), num_loader_workers=workers)

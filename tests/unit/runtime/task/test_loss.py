@@ -191,7 +191,7 @@ def test_means_over_different_terms_are_refused() -> None:
     assert compute_gradients(replace(task, weight=lambda labels: labels != -100), 2)
 
 
-@pytest.mark.more
+@pytest.mark.slow
 def test_compiled_loss_needs_weight_unless_targets_are_classes() -> None:
     compile_loss = partial(torch.compile, backend="aot_eager", dynamic=True)
     task = make_token_task(compile_loss(average_tokens))
@@ -224,7 +224,7 @@ def test_privacy_accepts_samples_of_equal_weight() -> None:
     assert compute_gradients(task, 3, PRIVATE)
 
 
-@pytest.mark.more
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["llama", "gpt2", "t5", "whisper", "lora", "vit"])
 def test_hub_model_is_weighted_by_tokens(name: str) -> None:
     from support.tasks.hub_models import make_task
@@ -232,7 +232,7 @@ def test_hub_model_is_weighted_by_tokens(name: str) -> None:
     assert_split_is_exact(make_task(name))
 
 
-@pytest.mark.more
+@pytest.mark.slow
 def test_hub_model_in_pairs_is_weighted_by_tokens() -> None:
     from support.tasks.hub_models import make_samples, make_task
 
@@ -240,7 +240,7 @@ def test_hub_model_in_pairs_is_weighted_by_tokens() -> None:
     assert_split_is_exact(make_task("llama", train_data=pairs, loss=lambda outputs, _: outputs.loss))
 
 
-@pytest.mark.more
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "loss",
     [
@@ -255,7 +255,7 @@ def test_hub_model_with_other_mean_needs_weight(loss: Callable[[Any, Tensor], Te
     assert_needs_weight(make_task("llama", loss=loss), lambda labels: torch.ones(len(labels)))
 
 
-@pytest.mark.more
+@pytest.mark.slow
 def test_masked_language_model_needs_weight() -> None:
     """Some samples have no label at all."""
     import transformers

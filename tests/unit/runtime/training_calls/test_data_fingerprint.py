@@ -75,7 +75,7 @@ def test_fingerprint_depends_only_on_the_fold(make):
     assert capture_rng() == rng
 
 
-@pytest.mark.more
+@pytest.mark.slow
 def test_fingerprints_of_tables():
     """The overlay's libraries must not stay imported in the process that runs the other tests."""
     path = os.pathsep.join([str(ensure_overlay("libraries")), *sys.path])
@@ -93,7 +93,7 @@ def test_unreadable_and_huge_objects_do_not_hide_the_indices():
     assert len({fingerprint_data(Subset(Holder(contents), [fold])) for fold in range(2)}) == 2
 
 
-@pytest.mark.more
+@pytest.mark.slow
 @pytest.mark.parametrize("source", ["loader", "datamodule", "model"])
 def test_lightning_call_has_the_fingerprint_of_its_fold(source):
     import lightning

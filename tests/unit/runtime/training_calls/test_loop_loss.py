@@ -15,7 +15,7 @@ from disttrain_runtime.training_calls.loop_common.loss import StepLoss
 pytestmark = [pytest.mark.torch, pytest.mark.usefixtures("without_opacus")]
 
 
-@pytest.mark.parametrize("is_compiled", [False, pytest.param(True, marks=pytest.mark.more)])
+@pytest.mark.parametrize("is_compiled", [False, pytest.param(True, marks=pytest.mark.slow)])
 def test_scale_and_skipped_updates_are_removed(is_compiled):
     weight = torch.ones((), requires_grad=True)
     optimizer = torch.optim.SGD([weight], 0.0)

@@ -55,7 +55,7 @@ Root Cause (first observed failure):
   rank      : 0 (local_rank: 0)
   exitcode  : 1 (pid: 7)
 """
-WITH_TORCH = [pytest.mark.torch, pytest.mark.more]
+WITH_TORCH = [pytest.mark.torch]
 
 
 @pytest.mark.parametrize(

@@ -204,9 +204,7 @@ def test_draws_of_preloaded_import_are_repeated(body: str) -> None:
         ("choosing", "random", "seed(0)", "random()"),
         ("seeding", "random", "seed(0)", "random()"),
         ("numpy_seeding", "numpy", "random.seed(0)", "random.rand()"),
-        pytest.param(
-            "torch_drawing", "torch", "manual_seed(0)", "rand(1)", marks=[pytest.mark.torch, pytest.mark.more]
-        ),
+        pytest.param("torch_drawing", "torch", "manual_seed(0)", "rand(1)", marks=[pytest.mark.torch]),
     ],
 )
 def test_other_use_of_generator_is_left_to_rank(package: str, module: str, seed: str, draw: str) -> None:

@@ -214,7 +214,6 @@ def test_private_repository_is_pinned_once(volume: Volume, tmp_path: Path) -> No
     assert first[env.SOURCE_COMMIT] == commit and volume.read() == OLD
 
 
-@pytest.mark.more
 def test_git_revisions_and_errors(volume: Volume, tmp_path: Path) -> None:
     repository = GitRepository(tmp_path / "repository")
     (repository.path / "link").symlink_to("version")
@@ -235,7 +234,6 @@ def test_git_revisions_and_errors(volume: Volume, tmp_path: Path) -> None:
         volume.prepare("b", source=SourceConfig(repository=url))
 
 
-@pytest.mark.more
 def test_packages_of_the_image_are_kept(volume: Volume, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The newest `vision` needs another torch. The image here has only a stand-in for torch 2.1."""
     image, wheels = tmp_path / "image", tmp_path / "wheels"
@@ -258,7 +256,6 @@ def test_packages_of_the_image_are_kept(volume: Volume, tmp_path: Path, monkeypa
     assert not list((volume.job_dir / "packages").iterdir())
 
 
-@pytest.mark.more
 def test_packages_hide_the_image_but_not_the_standard_library(
     volume: Volume, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -271,7 +268,6 @@ def test_packages_hide_the_image_but_not_the_standard_library(
     assert volume.prepare("b", pip=pip) == environment, "a later job with the same requirements installs nothing"
 
 
-@pytest.mark.more
 def test_package_is_built_from_the_source(volume: Volume) -> None:
     """The build backend needs the standard library, and only copies a finished wheel."""
     ((name, wheel),) = build_wheel("project", "1").items()

@@ -9,8 +9,6 @@ from pathlib import Path
 
 import pytest
 
-from support.cases import more
-
 WRITES = """
 from pathlib import Path
 from disttrain_runtime.optional.verification.files import RecordFiles
@@ -25,8 +23,8 @@ for name in ("job", "allowed", "other"):
     "write",
     [
         "Path(name, 'model').write_text('')",
-        *more("import numpy, safetensors.numpy as s; s.save_file(dict(a=numpy.ones(1)), name + '/model')"),
-        pytest.param("import torch; torch.save(1, name + '/model')", marks=[pytest.mark.torch, pytest.mark.more]),
+        "import numpy, safetensors.numpy as s; s.save_file(dict(a=numpy.ones(1)), name + '/model')",
+        pytest.param("import torch; torch.save(1, name + '/model')", marks=[pytest.mark.torch]),
     ],
     ids=["python", "safetensors", "torch"],
 )

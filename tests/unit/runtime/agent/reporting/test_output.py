@@ -145,7 +145,7 @@ def test_oldest_logs_are_deleted(
     assert not caplog.messages
 
 
-@pytest.mark.more
+@pytest.mark.slow
 def test_memory_does_not_grow_with_incarnations(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     """Otherwise the agent would grow by a kilobyte with each recovery."""
     files = VolumeLogFiles()

@@ -47,7 +47,7 @@ def test_only_the_assigned_group_is_taken_over(arguments, expected):
     assert _find_repeatable_options(arguments, {"RANK": "1", "WORLD_SIZE": "2"}) == expected
 
 
-@pytest.mark.more
+@pytest.mark.slow
 def test_position_and_end_follow_a_new_batch_size():
     from disttrain_runtime.integrations.transformers import data
 

@@ -87,7 +87,7 @@ def test_best_model_is_compared_with_its_record(tmp_path):
     assert compare_best_model(model, tmp_path) == ["bias"]
 
 
-@pytest.mark.more
+@pytest.mark.slow
 def test_adapter_keeps_random_and_trained_base_weights(tmp_path):
     import peft
     from transformers import BertConfig, BertForSequenceClassification, BertModel

@@ -113,7 +113,7 @@ def test_load_into_meta_model_is_refused(module: Path) -> None:
         build_task(f"{module.stem}:build", [])
 
 
-@pytest.mark.more
+@pytest.mark.slow
 def test_saved_adapter_on_meta_model_is_refused(module: Path) -> None:
     pytest.importorskip("peft")
     module.write_text(

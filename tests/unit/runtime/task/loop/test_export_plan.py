@@ -27,7 +27,7 @@ from disttrain_runtime.task.loop.export_plan import make_export_files, make_expo
 from support.job_files import read_files, write_checkpoint
 from support.tasks.hub_models import MODELS, WORDS, make_model, make_samples, make_task
 
-pytestmark = [pytest.mark.torch, pytest.mark.more]
+pytestmark = [pytest.mark.torch, pytest.mark.slow]
 
 LORA = {"r": 2, "target_modules": ["q_proj", "v_proj"]}
 

@@ -171,7 +171,7 @@ def test_tie_between_different_values_is_refused(tmp_path: Path, weights: dict[s
     assert model[3].weight is model[0].weight
 
 
-@pytest.mark.more
+@pytest.mark.slow
 def test_only_head_of_hub_model_may_start_untrained(tmp_path: Path) -> None:
     make_hub_model = pytest.importorskip("support.tasks.hub_models").make_model
     saved = make_hub_model("vit")

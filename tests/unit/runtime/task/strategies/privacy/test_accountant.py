@@ -25,7 +25,7 @@ from disttrain_runtime.task.strategies.privacy.accountant import (
     merge_spans,
 )
 from disttrain_runtime.task.strategies.privacy.bounds import Release
-from support.cases import more
+from support.cases import slow
 from support.scenarios.privacy import make_span
 
 pytestmark = pytest.mark.torch
@@ -68,7 +68,7 @@ GRID = [
 ]
 
 
-@pytest.mark.parametrize(("noise", "rate", "steps"), [(1.0, 0.01, 100), (4.0, 1.0, 20), *more(*GRID)])
+@pytest.mark.parametrize(("noise", "rate", "steps"), [(1.0, 0.01, 100), (4.0, 1.0, 20), *slow(*GRID)])
 def test_epsilon_is_just_above_dp_accounting(noise: float, rate: float, steps: int) -> None:
     """The result of dp-accounting is an upper bound too, and covers both adding and removing a sample."""
     interval = 1e-3 if steps <= 100 else 1e-4
@@ -117,7 +117,7 @@ def test_running_epsilon_needs_few_grids() -> None:
     assert len({sum(call.args[0].values()) for call in compute.call_args_list}) == 16 + 6 * 8
 
 
-@pytest.mark.more
+@pytest.mark.slow
 def test_running_epsilon_rises_and_is_never_too_low() -> None:
     running = [compute_running_epsilon([], make_span(0, end), 300, 1e-5) for end in range(301)]
     assert running == sorted(running)

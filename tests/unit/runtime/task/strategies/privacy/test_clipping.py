@@ -28,7 +28,7 @@ from disttrain_runtime.task.strategies.privacy.dp_sgd import DPSGD
 from disttrain_runtime.task.strategies.privacy.per_sample_clipping import PerSampleClipper
 from disttrain_runtime.task.strategies.privacy.sequential_clipping import SequentialClipper
 from disttrain_runtime.task.strategies.privacy.validation import check_samples_independent
-from support.cases import more
+from support.cases import slow
 from support.scenarios.reference import sum_clipped_gradients
 from support.tasks import basic
 
@@ -258,7 +258,7 @@ def test_padding_row_is_trained_only_if_it_is_tied(is_tied: bool) -> None:
     assert task.model.table.weight.grad.any(dim=1).tolist() == [is_tied, True]
 
 
-@pytest.mark.parametrize("name", ["lora", *more("llama", "gpt2", "t5", "whisper", "vit")])
+@pytest.mark.parametrize("name", ["lora", *slow("llama", "gpt2", "t5", "whisper", "vit")])
 def test_hub_model_matches_the_formula(name: str) -> None:
     from support.tasks.hub_models import make_samples, make_task
 
