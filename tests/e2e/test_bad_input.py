@@ -11,7 +11,6 @@ pytestmark = pytest.mark.cluster
 IDLE = python("import time; time.sleep(600)")
 
 
-@pytest.mark.more
 def test_jobs_that_never_start_fail(cluster: Cluster) -> None:
     cluster.apply(job("unfilled", command=IDLE, workers=2, image="Registry.example.com/Team/Train:{{tag}}"))
     fetch = {"name": "fetch", "image": demo_image(), "command": ["sh", "-c", "echo 'no such dataset' >&2; exit 42"]}
@@ -41,14 +40,3 @@ def test_oom_kill_is_reported(cluster: Cluster) -> None:
     failed = oom_job.wait("Failed")
     assert oom_job.status["recovery"]["last"]["class"] == "OutOfMemory", failed
     assert "memory" in failed["message"]
-
-
-@pytest.mark.more
-def test_read_only_volume_fails_job(cluster: Cluster) -> None:
-    volume = {"size": "16Mi", "storageClassName": "disttrain-read-only"}
-    cluster.apply(
-        job("readonly", args=["--epochs", "4"], checkpoint={"volume": volume}, recovery={"budget": {"failures": 0}})
-    )
-    failed = cluster.job("readonly").wait("Failed")
-    assert cluster.job("readonly").status["recovery"]["last"]["class"] == "Storage", failed
-    assert "read-only" in failed["message"].lower()

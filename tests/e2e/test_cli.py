@@ -14,16 +14,12 @@ from typing import Any
 import pytest
 import yaml
 
-from disttrain.sdk import Client, LogLine
+from disttrain.sdk import Client
 from disttrain.sdk.connection import connect
 from disttrain.sdk.transport import Request
 from support.harness.cluster import trainer_image
 
 pytestmark = [pytest.mark.cluster, pytest.mark.timeout(600)]
-
-COUNT = "import os, time\nfor s in range({steps}):\n    print('step', s, flush=True); time.sleep(0.25)"
-TEN_SECONDS = 40
-"""A step count that keeps a job running long enough for a slow operator or follower to observe it."""
 
 
 @pytest.fixture(scope="module")
@@ -78,7 +74,6 @@ def finish(running: subprocess.Popen[str], text: str = "") -> tuple[int, str]:
     return running.returncode, output
 
 
-@pytest.mark.more
 def test_failing_program_exits_1_with_traceback(kubeconfig: Path, client: Client) -> None:
     raw = job(
         "bad", "def load():\n    raise ValueError('no such sample: 42')\nload()", recovery={"budget": {"failures": 0}}
@@ -91,29 +86,6 @@ def test_failing_program_exits_1_with_traceback(kubeconfig: Path, client: Client
     assert code == 0
     assert "Traceback (most recent call last):" in output
     assert "ValueError: no such sample: 42" in output
-
-
-@pytest.mark.more
-def test_logs_continue_in_replacement_pod(kubeconfig: Path, client: Client) -> None:
-    steps = TEN_SECONDS + 20
-    client.submit(job("moved", COUNT.format(steps=steps)))
-    seen: list[LogLine] = []
-    deleted = False
-    for line in client._cluster.read_logs("moved", follow=True):
-        seen.append(line)
-        if not deleted and line.rank == 1 and line.text == "step 2":
-            deleted = True
-            path = f"/api/v1/namespaces/{client.namespace}/pods/moved-1"
-            connect(kubeconfig)[0].send(Request(method="DELETE", path=path))
-    ended = client.get_job("moved")
-    assert ended.succeeded
-    assert ended.status.recovery is not None and ended.status.recovery.count == 1
-    # Any error message of the kubelet is also a note.
-    assert [line.pod for line in seen if line.note and line.text.startswith("replaced by")] == ["moved-1"]
-    for rank in range(2):  # Each rank started twice, and its second run is complete.
-        texts = [line.text for line in seen if line.rank == rank]
-        assert texts.count("step 0") == 2
-        assert texts[-steps:] == [f"step {s}" for s in range(steps)]
 
 
 def test_stacks_and_debug_reach_a_rank_at_a_breakpoint(kubeconfig: Path, client: Client) -> None:

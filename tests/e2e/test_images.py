@@ -77,8 +77,8 @@ def read_digests(train: Job) -> set[str]:
     return {digest for worker in (0, 1) for digest in re.findall(r"digest=(\w+)", train.wait_logs(worker, "digest="))}
 
 
-@pytest.mark.more
-def test_image_without_torch(cluster: Cluster) -> None:
+def test_image_without_torch_or_python(cluster: Cluster) -> None:
+    cluster.apply(job("none", image="local.invalid/disttrain/tiny:dev", command=["sh", "-c", "true"]))
     hello = submit(cluster, "hello", "operator", command=python("print('hello')"))
     task = submit(cluster, "task", "operator", entrypoint="small_task:build")
     script = submit(cluster, "script", "operator", command=["python", "/code/ddp_loop.py"], workers=2)
@@ -88,15 +88,9 @@ def test_image_without_torch(cluster: Cluster) -> None:
     log = cluster.kubectl("logs", "task-0", "--timestamps").stdout
     (block,) = find_errors(parse("task-0", line) for line in log.encode().splitlines())
     assert "needs torch" in block.lines[0]
-
-
-@pytest.mark.more
-def test_image_without_python(cluster: Cluster) -> None:
-    cluster.apply(job("none", image="local.invalid/disttrain/tiny:dev", command=["sh", "-c", "true"], workers=2))
     assert "there is no python or python3" in wait_for_single_failure(cluster.job("none"), "UnusableImage")
 
 
-@pytest.mark.more
 @pytest.mark.parametrize("target", ["operator", OLDEST, NEWEST])
 def test_pip_install_at_start_as_any_user(cluster: Cluster, target: str) -> None:
     """The operator's image has a virtual environment without pip. Every image has typing_extensions."""
@@ -115,7 +109,6 @@ def test_pip_install_at_start_as_any_user(cluster: Cluster, target: str) -> None
 SAVE = python("import os, torch; torch.save(torch.ones(1), 'model.pt'); print('saved', os.path.abspath('model.pt'))")
 
 
-@pytest.mark.more
 @pytest.mark.parametrize("target", ["trainer", OLDEST])
 def test_save_to_read_only_working_directory_fails_once(cluster: Cluster, target: str) -> None:
     saves = submit(cluster, "saves", target, command=SAVE, checkpoint=VOLUME)
@@ -123,7 +116,6 @@ def test_save_to_read_only_working_directory_fails_once(cluster: Cluster, target
     assert "is read-only" in message and "$DISTTRAIN_JOB_DIR" in message
 
 
-@pytest.mark.more
 def test_working_directory(cluster: Cluster) -> None:
     kept = submit(cluster, "kept", "stock", command=SAVE)
     moved = submit(cluster, "moved", "stock", command=SAVE, checkpoint=VOLUME, workingDir="$(DISTTRAIN_JOB_DIR)/a")

@@ -9,7 +9,6 @@ from support.harness.cluster import Cluster, job
 pytestmark = [pytest.mark.cluster, pytest.mark.timeout(400)]
 
 
-@pytest.mark.more
 def test_ephemeral_storage_eviction_is_charged(cluster: Cluster) -> None:
     """Unlike an eviction under node pressure, this one is the job's fault."""
     limits = {"limits": {"ephemeral-storage": "64Mi"}}

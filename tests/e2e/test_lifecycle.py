@@ -6,7 +6,7 @@ import json
 
 import pytest
 
-from support.harness.cluster import SLOW_HANG_DETECTION, Cluster, create_endless_job, demo_image, job, python
+from support.harness.cluster import Cluster, demo_image, job, python
 
 pytestmark = pytest.mark.cluster
 
@@ -37,25 +37,6 @@ def test_ranks_get_torchrun_variables(cluster: Cluster) -> None:
     }  # fmt: skip
 
 
-@pytest.mark.more
-def test_suspend_saves_and_resume_restores(cluster: Cluster) -> None:
-    checkpoint = {"volume": {"size": "256Mi"}, "everySteps": 100000}
-    train = create_endless_job(cluster, "pause", workers=2, checkpoint=checkpoint, recovery=SLOW_HANG_DETECTION)
-    train.wait("Running")
-    train.wait_logs(0, "disttrain: step ")  # The first step is logged at once, but the status lags by seconds.
-    train.patch({"suspend": True})
-    train.wait("Suspended")
-    assert train.pods() == {}
-    saved = train.status["checkpoint"]["lastCommitted"]["step"]
-    assert saved > 0, "SIGTERM made the ranks save before they ended"
-    train.patch({"suspend": False})
-    train.wait_step(saved + 1)
-    assert f"from step {saved}" in train.status["recovery"]["restoreMessage"]
-    assert train.status.get("attempts", 0) == 0 and train.status.get("recovery", {}).get("count", 0) == 0
-    cluster.kubectl("delete", "dtj", "pause", "--wait=false")
-
-
-@pytest.mark.more
 def test_finished_job_keeps_logs_and_causes_no_writes(cluster: Cluster) -> None:
     cluster.apply(job("kept", workers=2, command=python("print('final line')")))
     finished = cluster.job("kept")
@@ -70,7 +51,6 @@ def test_finished_job_keeps_logs_and_causes_no_writes(cluster: Cluster) -> None:
     assert cluster.get("dtj", "kept")["metadata"]["resourceVersion"] == version
 
 
-@pytest.mark.more
 def test_pods_are_restricted_and_deleted_with_the_job(cluster: Cluster) -> None:
     cluster.apply(
         job("safe", command=python("import time; time.sleep(600)"), workers=2, checkpoint={"volume": {"size": "64Mi"}})

@@ -20,7 +20,7 @@ from support.harness.cluster import Cluster, trainer_image
 from support.harness.local_run import build_environment
 from support.harness.s3_server import BUCKET, S3Server
 
-pytestmark = [pytest.mark.cluster, pytest.mark.more, pytest.mark.timeout(1500)]
+pytestmark = [pytest.mark.cluster, pytest.mark.timeout(1500)]
 
 
 def create_reader(page: Path, cluster: Cluster, tmp_path: Path) -> Reader:

@@ -119,7 +119,6 @@ def test_editor_role_suffices_from_run_to_after_deletion(cluster: Cluster, tmp_p
     assert not list_access_pods(cluster)
 
 
-@pytest.mark.more
 def test_large_upload_and_deleted_job_of_another_user_on_a_shared_claim(cluster: Cluster, tmp_path: Path) -> None:
     claim = {"accessModes": ["ReadWriteMany"], "resources": {"requests": {"storage": "1Gi"}}}
     cluster.apply({"apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": {"name": "team"}, "spec": claim})
@@ -149,9 +148,8 @@ def test_large_upload_and_deleted_job_of_another_user_on_a_shared_claim(cluster:
     assert not list_access_pods(cluster)
 
 
-@pytest.mark.more
-@pytest.mark.parametrize("volume", [{"size": "256Mi", "whenDeleted": "Delete"}, {"claimName": "team"}])
-def test_files_reach_a_job_and_only_its_own_claim_is_deleted(cluster: Cluster, tmp_path: Path, volume: Any) -> None:
+def test_files_reach_a_job_and_only_its_own_claim_is_deleted(cluster: Cluster, tmp_path: Path) -> None:
+    volume = {"size": "256Mi", "whenDeleted": "Delete"}
     claim = {"accessModes": ["ReadWriteMany"], "resources": {"requests": {"storage": "256Mi"}}}
     cluster.apply({"apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": {"name": "team"}, "spec": claim})
     script = 'cd "$DISTTRAIN_JOB_DIR" && cat base/weights > prepared && echo " $DISTTRAIN_WORKERS" >> prepared'

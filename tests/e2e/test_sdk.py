@@ -45,7 +45,6 @@ def call(cluster: Cluster, capfd: pytest.CaptureFixture[str], *args: str) -> Cli
     return run_cli([*args, "--kubeconfig", str(cluster.kubeconfig), "-n", cluster.namespace], capfd)
 
 
-@pytest.mark.more
 def test_function_trains_quietly(cluster: Cluster, tmp_path: Path, capfd: pytest.CaptureFixture[str]) -> None:
     client = Client(kubeconfig=cluster.kubeconfig, namespace=cluster.namespace)
     arguments, options = {"slope": 3.0, "steps": STEPS}, JobOptions(resume_loops=True)
@@ -63,7 +62,6 @@ def test_function_trains_quietly(cluster: Cluster, tmp_path: Path, capfd: pytest
     assert not [event.message for event in client.get_job_events(name) if event.warning]
 
 
-@pytest.mark.more
 def test_advice_fits_cause(cluster: Cluster, capfd: pytest.CaptureFixture[str]) -> None:
     data = {"name": "data", "persistentVolumeClaim": {"claimName": "data"}}
     cases = {
@@ -85,7 +83,6 @@ def test_advice_fits_cause(cluster: Cluster, capfd: pytest.CaptureFixture[str]) 
     assert call(cluster, capfd, "doctor").code == 1
 
 
-@pytest.mark.more
 def test_doctor(cluster: Cluster, tmp_path: Path, capfd: pytest.CaptureFixture[str]) -> None:
     def diagnose(user: Cluster) -> tuple[int, dict[str, str]]:
         done = call(user, capfd, "doctor", "-o", "json")
@@ -110,7 +107,6 @@ def test_doctor(cluster: Cluster, tmp_path: Path, capfd: pytest.CaptureFixture[s
     assert (statuses["permissions"], statuses["quotas"], statuses["nodes"]) == ("ok", "ok", "unknown")
 
 
-@pytest.mark.more
 def test_describe_shows_resource_use(cluster: Cluster, capfd: pytest.CaptureFixture[str]) -> None:
     program = "import time; data = b'x' * 2**28; print('allocated', flush=True); time.sleep(600)"
     spec = {"image": trainer_image(), "workers": 1, "command": ["python", "-c", program]}

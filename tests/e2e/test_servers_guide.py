@@ -7,7 +7,7 @@ import pytest
 from support.documentation import ROOT, read_manifests
 from support.harness.cluster import WAIT_SECONDS, Cluster, python, trainer_image
 
-pytestmark = [pytest.mark.cluster, pytest.mark.more]
+pytestmark = pytest.mark.cluster
 
 PAGE = ROOT / "examples" / "servers" / "README.md"
 SERVER = """

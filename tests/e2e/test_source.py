@@ -31,7 +31,6 @@ def make_config_map(files: dict[str, bytes]) -> Wire:
     return {"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "code"}, "binaryData": data}
 
 
-@pytest.mark.more
 def test_replacement_pod_needs_no_config_map(cluster: Cluster) -> None:
     """The volume is ReadWriteOnce, so this also tests that the pods share a node."""
     wheel = build_wheel("extra", "1", "torch")
@@ -55,7 +54,6 @@ def test_replacement_pod_needs_no_config_map(cluster: Cluster) -> None:
     assert "installing" not in log and running.status["source"]["digest"].startswith("sha256:")
 
 
-@pytest.mark.more
 def test_git_repository_on_a_volume(cluster: Cluster, tmp_path: Path) -> None:
     """The cluster cannot reach a git server, so an earlier job puts the repository on the claim."""
     repository, archive = GitRepository(tmp_path / "repository"), io.BytesIO()

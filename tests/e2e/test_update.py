@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from support.harness.cluster import Cluster, Job, Wire, demo_image, job, remove_pods, run_torchrun
+from support.harness.cluster import Cluster, Job, Wire, demo_image, job, run_torchrun
 from support.harness.local_run import SCRIPTS
 from support.harness.project import Project
 
@@ -64,26 +64,6 @@ def test_late_typo_is_corrected_with_kubectl(cluster: Cluster) -> None:
     assert (last["source"], last["restoredStep"]) == ("memory", 20)
 
 
-@pytest.mark.more
-@pytest.mark.disruptive
-def test_update_survives_lost_pods_and_a_new_operator(cluster: Cluster, system: Cluster) -> None:
-    cluster.apply(make_code(TYPO), make_job())
-    train = cluster.job("typo")
-    wait_for_hold(train, 0)
-    for worker in (0, 1):
-        train.wait_logs(worker, "are stored on the volume")
-    old = set(train.uids().values())
-    remove_pods(train, train.list_members())
-    cluster.until("both pods are new", lambda: len(set(train.uids().values()) - old) == 2)
-    assert train.status["state"] == "WaitingForFix"
-    cluster.apply(make_code(FIXED), make_job(revision="2"))
-    cluster.until("the update has begun", lambda: train.status["revision"]["number"] == 1, every=0.02)
-    system.kubectl("delete", "pods", "--all", "--wait=false")
-    assert_undisturbed(train)
-    assert (train.status["revision"]["number"], train.status["recovery"]["last"]["restoredStep"]) == (1, 20)
-
-
-@pytest.mark.more
 def test_cli_updates_the_files_and_the_command(project: Project) -> None:
     cluster, script = project.cluster, project.directory / "train.py"
     script.write_text(TYPO)

@@ -12,9 +12,9 @@ def download_vit() -> Path:
     return Path(snapshot_download("google/vit-base-patch16-224", allow_patterns=["config.json", "model.safetensors"]))
 
 
-def download_distilgpt2() -> Path:
-    """Return a folder with distilbert/distilgpt2 and its tokenizer (350 MB)."""
+def download_distilgpt2_tokenizer() -> Path:
+    """Return a folder with the tokenizer of distilbert/distilgpt2."""
     from huggingface_hub import snapshot_download
 
-    files = ["config.json", "model.safetensors", "tokenizer.json", "tokenizer_config.json"]
+    files = ["config.json", "tokenizer.json", "tokenizer_config.json"]
     return Path(snapshot_download("distilbert/distilgpt2", allow_patterns=files))

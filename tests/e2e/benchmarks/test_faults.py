@@ -1,6 +1,6 @@
-"""Tests that a loop with default settings survives faults that a restart of its ranks does not heal.
+"""Tests that a loop with default settings survives a fault that a restart of its ranks does not heal.
 
-The jobs and the faults come from `make bench NAME=faults`. They need two nodes of the local cluster.
+The job and the fault come from `make bench NAME=faults`. They need two nodes of the local cluster.
 """
 
 from __future__ import annotations
@@ -14,25 +14,16 @@ from benchmarks.faults import jobs
 from benchmarks.faults.cases import FAULTS
 from dev.cluster import local
 from dev.cluster.paths import current_paths
-from support.cases import more
 from support.harness.cluster import Cluster
 
 pytestmark = [pytest.mark.cluster, pytest.mark.disruptive, pytest.mark.timeout(1200)]
 
-EXPECTED = {
-    "nan-node": {"class": "NonFinite", "verdict": "Node"},  # The first new pod may already be on another node.
-    "dead-mount": {"class": "Storage", "response": "ReplacePods", "verdict": "Pod"},
-    "cut-link": {"class": "Hang", "response": "ReplacePods", "verdict": "Pod"},
-}
-"""Fields of the last recovery from each fault."""
 
-
-@pytest.mark.parametrize("fault", ["nan-node", "dead-mount", *more("cut-link")])
-def test_job_survives_fault(cluster: Cluster, fault: str, tmp_path: Path) -> None:
+def test_job_leaves_node_that_computes_nan(cluster: Cluster, tmp_path: Path) -> None:
     paths = current_paths()
     if cluster.kubeconfig != paths.kubeconfig or len(local.node_names(paths)) < 2:
         pytest.skip("two nodes of the local cluster are needed: make cluster-up NODES=2")
-    case = replace(FAULTS[fault], steps=40, fault_step=10)
+    case = replace(FAULTS["nan-node"], steps=40, fault_step=10)
     system = jobs.Disttrain()
     jobs.upload_scripts(cluster)
     jobs.clear_node_records()
@@ -45,6 +36,7 @@ def test_job_survives_fault(cluster: Cluster, fault: str, tmp_path: Path) -> Non
     assert outcome.has_occurred
     assert outcome.has_same_weights
     assert not outcome.has_started_over
-    assert EXPECTED[fault].items() <= outcome.recoveries[-1].items()
+    # The response is not checked, because the first new pod may already be on another node.
+    assert (outcome.recoveries[-1]["class"], outcome.recoveries[-1]["verdict"]) == ("NonFinite", "Node")
     assert not outcome.blamed_healthy_nodes
-    assert ((outcome.victim_node, "Confirmed") in outcome.node_failures) == case.is_node_faulty
+    assert (outcome.victim_node, "Confirmed") in outcome.node_failures

@@ -1,7 +1,7 @@
-"""Tests each client of `TrainingSession` against a drain, a killed rank, and the loss of one pod and of all pods.
+"""Tests a Trainer in a stock image against a drain, a killed rank, and the loss of one pod and of all pods.
 
-One job for each entry of `JOBS` goes through all `EVENTS`. Its ranks wait for each fault at a fixed step, so the
-expected steps do not depend on the speed of the machine. This needs two nodes of the local cluster.
+Cheaper layers test the other kinds of program. One job goes through all `EVENTS`. Its ranks wait for each fault at a
+fixed step, so the expected steps do not depend on the speed of the machine. This needs two nodes of the local cluster.
 """
 
 from __future__ import annotations
@@ -14,15 +14,14 @@ import pytest
 
 from dev.access import REPOSITORY, environment, image
 from dev.cluster.paths import Paths
-from support.cases import chosen
-from support.harness.cluster import CODE_VOLUME, PYTHON, SIGNAL_RANK, Cluster, Job, Wire, job, remove_pods, run_torchrun
+from support.harness.cluster import CODE_VOLUME, PYTHON, SIGNAL_RANK, Cluster, Job, job, remove_pods, run_torchrun
 
 pytestmark = [pytest.mark.cluster, pytest.mark.disruptive, pytest.mark.timeout(1200)]
 
 STEPS = 48
 SNAPSHOT_STEPS = 7
 CHECKPOINT_STEPS = 32
-SLOW_BACKGROUND_COPY = "a copy in the background has slowed training more"
+SCRIPT = "/code/with_trainer.py"
 
 
 @dataclass(frozen=True)
@@ -60,8 +59,7 @@ def drain(train: Job) -> None:
     log = train.wait_logs(2, "start 2:")
     assert list_members(train) == [0, 2]
     assert train.pods()["train-2"]["spec"]["nodeName"] != node
-    if "command" in train.cluster.get("dtj", "train")["spec"]:
-        assert log.index("imported the program's libraries") < log.index("start 2:")
+    assert log.index("imported the program's libraries") < log.index("start 2:")
 
 
 def kill_rank(train: Job) -> None:
@@ -78,17 +76,6 @@ def lose_all_pods(train: Job) -> None:
     remove_pods(train, list(train.pods().values()))
 
 
-JOBS = {
-    "Trainer": {"command": ["python", "/code/with_trainer.py"]},
-    "Lightning": {"command": ["python", "/code/with_lightning.py"]},
-    "Loop": {"command": ["python", "/code/with_loop.py"], "recovery": {"resumeLoops": True}},
-    "protect": {"command": ["python", "/code/with_protect.py"]},
-    "PowerSGD": {
-        "command": ["python", "/code/with_trainer.py"],
-        "strategy": {"compression": {"method": "powerSGD", "rank": 2}},
-    },
-    "Task": {"entrypoint": "with_task:build", "workingDir": "/code"},
-}
 CONFIRMED = ("True", "ChecksPassed")
 EVENTS = [
     Event(drain, 9, "Node", "memory", resumed_step=None, repeated_steps=2, kept_pods=1, verdict=CONFIRMED),
@@ -99,19 +86,21 @@ EVENTS = [
 ]
 
 
-def submit(cluster: Cluster, spec: Wire) -> Job:
+def submit(cluster: Cluster, image_name: str) -> Job:
     files = {path.name: path.read_text() for path in (REPOSITORY / "tests/support/scripts/clients").glob("*.py")}
     pauses = " ".join(f"{event.after_step}:{'SIGTERM' if event.inject is drain else 'SIGKILL'}" for event in EVENTS)
-    settings = {
+    spec = {
+        "image": image_name,
+        "command": ["python", SCRIPT],
         "workers": 2,
         "env": [{"name": "PAUSES", "value": pauses}],
         # A pause must not count as a hang.
-        "recovery": {"snapshotEverySteps": SNAPSHOT_STEPS, "hangTimeoutSeconds": 1200, **spec.get("recovery", {})},
+        "recovery": {"snapshotEverySteps": SNAPSHOT_STEPS, "hangTimeoutSeconds": 1200},
         "checkpoint": {"volume": {"size": "1Gi"}, "everySteps": CHECKPOINT_STEPS},
         "template": {"spec": {"terminationGracePeriodSeconds": 120}},
     }
     code = {"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "code"}, "data": files}
-    cluster.apply(code, job("train", **spec | settings))
+    cluster.apply(code, job("train", **spec, **CODE_VOLUME))
     return cluster.job("train")
 
 
@@ -149,24 +138,12 @@ def read_digests(train: Job) -> set[str]:
     return set(re.findall(r"digest=(\w+)", "".join(train.wait_logs(each, "digest=") for each in list_members(train))))
 
 
-def run_undisturbed(cluster: Cluster, client: str, spec: Wire) -> str:
-    """Return the digest under plain torchrun, or in a job without faults if the program needs the runtime."""
-    if client in ("Trainer", "Lightning", "Loop"):
-        return run_torchrun(cluster, spec["image"], *spec["command"][1:])
-    recovery = {"fromMemory": False} if client == "Task" else {}
-    cluster.apply(job("reference", workers=1, processesPerWorker=2, recovery=recovery, **spec))
-    return re.findall(r"digest=(\w+)", cluster.job("reference").wait_logs(0, "digest="))[0]
-
-
-@pytest.mark.parametrize("client", chosen(JOBS, "protect", "PowerSGD"))
-def test_client_survives_drain_kill_and_lost_pods(cluster: Cluster, client: str) -> None:
+def test_job_survives_drain_kill_and_lost_pods(cluster: Cluster) -> None:
     env = environment()
     nodes = [node["metadata"]["name"] for node in cluster.list("node")]
     if sum(Paths.from_env(env).socket(node).exists() for node in nodes) < 2:
         pytest.skip("two nodes of the local cluster are needed: make cluster-up NODES=2")
-    spec = {"image": image("stock", env), **CODE_VOLUME, **JOBS[client]}
-    train = submit(cluster, spec)
-
+    train = submit(cluster, image("stock", env))
     pauses = [*(event.after_step for event in EVENTS), STEPS]
     wait_for_step(train, pauses[0])
     for event, next_pause in zip(EVENTS, pauses[1:], strict=True):
@@ -176,15 +153,8 @@ def test_client_survives_drain_kill_and_lost_pods(cluster: Cluster, client: str)
         assert_recovered(train, event, next_pause)
         assert len(before & set(train.uids().values())) == event.kept_pods
 
-    assert read_digests(train) == {run_undisturbed(cluster, client, spec)}
+    assert read_digests(train) == {run_torchrun(cluster, image("stock", env), SCRIPT)}
     status = train.status
-    integration = {"protect": "Loop", "PowerSGD": "Trainer"}.get(client, client)
-    assert (status["instrumentation"]["integration"], status["progress"]["step"]) == (integration, STEPS)
+    assert (status["instrumentation"]["integration"], status["progress"]["step"]) == ("Trainer", STEPS)
     assert status["attempts"] <= 1, "only the killed rank counts against the budget"
     assert status["recovery"]["restartSafety"] == {"safe": True}
-    if client == "PowerSGD":
-        assert status["progress"]["strategy"]["method"] == "powerSGD"
-        assert status["progress"]["strategy"]["savedBytesPerStep"] > 0
-    if client == "protect":
-        # A discarded copy would have changed the resumed steps. Whether the copies save time depends on the machine.
-        assert status["recovery"]["snapshot"].get("blockingReason") in (None, SLOW_BACKGROUND_COPY)

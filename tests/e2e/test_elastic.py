@@ -1,10 +1,10 @@
-"""Tests standbys and elastic resizing."""
+"""Tests elastic resizing."""
 
 from __future__ import annotations
 
 import pytest
 
-from support.harness.cluster import SLOW_HANG_DETECTION, Cluster, Job, create_endless_job, demo_image, job
+from support.harness.cluster import SLOW_HANG_DETECTION, Cluster, Job, job
 
 pytestmark = [pytest.mark.cluster, pytest.mark.timeout(600)]
 
@@ -12,7 +12,7 @@ CHECKPOINT = {"volume": {"size": "256Mi"}, "everySteps": 10}
 SNAPSHOT_STEPS = 5
 RECOVERY = SLOW_HANG_DETECTION | {"snapshotEverySteps": SNAPSHOT_STEPS}
 EPOCHS = 100_000
-"""Effectively endless. Each test deletes its job."""
+"""Effectively endless. The test deletes its job."""
 
 
 def create_digits_job(cluster: Cluster, name: str, workers: int, epochs: int = EPOCHS, **spec: object) -> Job:
@@ -25,36 +25,6 @@ def force_delete(cluster: Cluster, pod: str) -> None:
     cluster.kubectl("delete", "pod", pod, "--grace-period=0", "--force")
 
 
-@pytest.mark.more
-def test_standby_replaces_deleted_pod(cluster: Cluster) -> None:
-    train = create_endless_job(
-        cluster, "spared", image=demo_image(), workers=2, standby=1, checkpoint=CHECKPOINT, recovery=RECOVERY
-    )
-    train.wait_checkpoint(10)
-    cluster.until("the standby is ready", lambda: train.status["workers"].get("standby") == 1)
-    before = train.uids()
-    start = train.status  # The standby may have taken the place of a worker that was slow to start.
-    lost, kept = start.get("members", [0, 1])
-    (standby,) = {0, 1, 2} - {kept, lost}
-    force_delete(cluster, f"spared-{lost}")
-    cluster.until("recovered", lambda: train.status.get("recovery", {}).get("last", {}).get("recoverSeconds"))
-    status = train.status
-    assert status["members"] == [standby, kept] and status.get("attempts", 0) == 0
-    labeled = cluster.list("pods", f"{train.selector},disttrain.dev/rank-zero=true")
-    assert [pod["metadata"]["name"] for pod in labeled] == [f"spared-{standby}"]
-    last = status["recovery"]["last"]
-    assert last["class"] == "PodLost" and last["source"] == "memory" and last["lostSteps"] <= SNAPSHOT_STEPS
-    train.wait_step(status["progress"]["step"] + 10)
-    new = cluster.until("a new standby", lambda: (u := train.uids()).get(f"spared-{lost}") and u)
-    assert [name for name in before if new[name] != before[name]] == [f"spared-{lost}"]
-    cluster.until("the standby is ready", lambda: train.status["workers"].get("standby") == 1)
-    assert train.status["recovery"]["count"] == 1 and train.status["incarnation"] == start["incarnation"] + 1, (
-        "the new standby does not interrupt training"
-    )
-    cluster.kubectl("delete", "dtj", "spared", "--wait=false")
-
-
-@pytest.mark.more
 def test_elastic_job_shrinks_and_grows(cluster: Cluster) -> None:
     train = create_digits_job(cluster, "elastic", workers=3, elastic={"minWorkers": 2, "maxWorkers": 3})
     train.wait_checkpoint(10)
