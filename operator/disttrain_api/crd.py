@@ -210,7 +210,7 @@ def _suspension_observed_rule() -> Schema:
 
 def _update_rules() -> Iterator[Schema]:
     """Yield the rules that refuse new code for a job that cannot continue with it."""
-    fields = ("source", "revision", "command", "args")
+    fields = ("source", "revision", "command", "args", "pip")
     unchanged = " && ".join(_is_unchanged(name, "self.spec", "oldSelf.spec") for name in fields)
     recreate = (
         "Delete the job and apply it again; its checkpoints are kept (see spec.checkpoint.resume), unless it has "
@@ -224,14 +224,15 @@ def _update_rules() -> Iterator[Schema]:
         "!has(oldSelf.status) || !has(oldSelf.status.completionTime)": f"after the job has finished. {recreate}",
         # An operator that has not recorded the present code could not tell that it has changed.
         "!has(oldSelf.status) || !has(oldSelf.status.incarnation) || oldSelf.status.incarnation == 0 || "
-        "has(oldSelf.status.revision) || has(oldSelf.status.completionTime)": (
+        "has(oldSelf.status.completionTime) || "
+        "(has(oldSelf.status.revision) && has(oldSelf.status.revision.programDigest))": (
             "until the operator has set status.revision. Upgrade the operator, or wait until it is running."
         ),
     }
     for requirement, problem in requirements.items():
         yield {
             "rule": f"({requirement}) || ({unchanged})",
-            "message": f"spec.source, spec.revision, spec.command and spec.args cannot be changed {problem}",
+            "message": f"spec.source, spec.revision, spec.command, spec.args and spec.pip cannot be changed {problem}",
         }
     yield {
         "rule": "has(self.spec.source) == has(oldSelf.spec.source)",

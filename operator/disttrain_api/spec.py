@@ -500,7 +500,7 @@ class DistTrainJobSpec(ApiModel):
     )
     revision: Annotated[str, Field(max_length=256)] | None = Field(
         None,
-        description="Any text, such as a version. Changing it, source, command or args updates the job: the ranks "
+        description="Any text, such as a version. Changing it, source, command, args or pip updates the job: the ranks "
         "stop, the source is copied again, and training continues from the same state in the same pods. Change this "
         "field if only the content of a ConfigMap, a git branch or a volume is new. An update needs "
         "spec.checkpoint.volume, and cannot be combined with strategy.privacy.",
@@ -509,8 +509,7 @@ class DistTrainJobSpec(ApiModel):
         None,
         description="Python packages to add to those of the image. They are resolved and installed once per job, on "
         "the volume. Packages of the image that satisfy the requirements, such as torch, are not installed again. "
-        "Requires spec.checkpoint.",
-        json_schema_extra=immutable(),
+        "Requires spec.checkpoint. A change updates the job (see revision).",
     )
     entrypoint: Annotated[str, Field(max_length=512, pattern=r"^[A-Za-z_][\w.]*:[A-Za-z_]\w*$")] | None = Field(
         None,

@@ -174,16 +174,25 @@ class SourceStatus(ApiModel):
 
 
 class RevisionStatus(ApiModel):
-    """The version of spec.source, spec.revision, spec.command and spec.args that the job runs."""
+    """The version of spec.source, spec.revision, spec.command, spec.args and spec.pip that the job runs."""
 
     number: int = Field(0, description="The number of updates so far.")
-    digest: Annotated[str, Field(max_length=64)] = Field(description="A hash of these four fields.")
+    digest: Annotated[str, Field(max_length=64)] = Field(description="A hash of these fields without spec.pip.")
+    program_digest: Annotated[str, Field(max_length=64)] | None = Field(
+        None, description="A hash of these fields without spec.revision."
+    )
     pod_digest: Annotated[str, Field(max_length=64)] | None = Field(
         None, description="A hash of the parts of them that a running pod cannot change."
     )
     incarnation: int | None = Field(None, description="The incarnation with which the last update has begun.")
     pending: bool | None = Field(None, description="Whether the updated code has yet to make a step.")
     replaces_pods: bool | None = Field(None, description="Whether the pods from before the update are replaced.")
+    earlier_source: Annotated[str, Field(max_length=128)] | None = Field(
+        None, description="The digest of the source before an update that has changed only spec.revision."
+    )
+    awaits_fix: bool | None = Field(
+        None, description="Whether the job was suspended while it waited for a fix, and has not run since."
+    )
 
 
 class HoldStatus(ApiModel):
@@ -521,7 +530,7 @@ class SnapshotStatus(ApiModel):
 class RecoveryStatus(ApiModel):
     """The job's failure history."""
 
-    count: int = Field(0, description="Number of times that the group was restarted.")
+    count: int = Field(0, description="Number of times that training was restarted after a failure.")
     restore_reason: Annotated[str, Field(max_length=64)] | None = Field(
         None, description="FromMemory, FilesVerified or StartedFresh. Absent if the latest restore caused a warning."
     )
@@ -665,8 +674,8 @@ class DistTrainJobStatus(ApiModel):
     )
     problems: Annotated[str, Field(max_length=256)] | None = Field(
         None,
-        description="Reasons with commas between them. First, why the job has failed: the reason of the condition "
-        "Failed and the class of the failure. Then, why the model may be wrong even if the job succeeds: "
+        description="Reasons with commas between them. First, why the job has failed or waits for a fix: the reason "
+        "and the class of the failure. Then, why the model may be wrong even if the job succeeds: "
         "NonFiniteWeights (see the warning Learning) and InexactRecovery (see the condition RecoveryExact).",
     )
     conditions: list[Condition] | None = Field(

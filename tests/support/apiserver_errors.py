@@ -7,6 +7,7 @@ from typing import Any
 Raw = dict[str, Any]
 KNOWN_FIELDS = (
     "source",
+    "pip",
     "revision",
     "image",
     "command",

@@ -15,7 +15,7 @@ from typing import Any
 
 from disttrain_contract.compat import StrEnum
 from disttrain_contract.decode import build, parse_object
-from disttrain_contract.env import SourceConfig
+from disttrain_contract.env import PipConfig, SourceConfig
 from disttrain_contract.failures import FailureClass
 from disttrain_contract.input_wait import InputWait
 from disttrain_contract.messages import (
@@ -245,6 +245,7 @@ class Revision:
     command: tuple[str, ...] = ()
     args: tuple[str, ...] = ()
     source: SourceConfig | None = None
+    pip: PipConfig | None = None
     is_pending: bool = False
     """Whether this code has yet to make a step. Its ranks then fail instead of starting over."""
     awaits_mounts: bool = False

@@ -207,7 +207,7 @@ UpdateJob = Annotated[
     _option(
         "--update",
         metavar="JOB",
-        help="Let an unfinished job continue in its pods with the current files, and with the command if one is given.",
+        help="Let an unfinished job continue in its pods with the current files, and with any new command or --pip.",
     ),
 ]
 Hold = Annotated[

@@ -187,8 +187,8 @@ class Client:
 
         Args:
             name: The job's name.
-            options: The command, `hold_seconds`, and the options that select the files. By default, the current
-                directory is uploaded and the command stays.
+            options: The command, further packages, `hold_seconds`, and the options that select the files. By default,
+                the current directory is uploaded and the command stays.
             on_progress: Called with each message for the user.
 
         Returns:

@@ -627,7 +627,9 @@ class CodeSpec:
     """What the spec says about the job's code. See `update`."""
 
     digest: str
-    """Identifies the fields whose change is an update."""
+    """Identifies `spec.source`, `spec.revision`, `spec.command` and `spec.args`."""
+    program_digest: str = ""
+    """Identifies the same fields without `spec.revision`, and `spec.pip`. A change of either digest is an update."""
     pod_digest: str = ""
     """Identifies the parts of these fields that are built into a pod."""
     mounts_config_map: bool = False
@@ -641,6 +643,8 @@ class RevisionState:
 
     number: int = 0
     digest: str
+    program_digest: str = ""
+    """Empty in a status that version 0.7 has written."""
     pod_digest: str = ""
     incarnation: int = 0
     """The first incarnation of this revision, or 0 for the job's first code."""
@@ -648,6 +652,14 @@ class RevisionState:
     """See `Revision.is_pending`."""
     replaces_pods: bool = False
     """Whether the pods of earlier incarnations cannot run this revision."""
+    earlier_source: str | None = None
+    """The digest of the source before an update that has changed only `spec.revision`."""
+    awaits_fix: bool = False
+    """Whether the job was suspended during a hold and has not run since, so that a changed ConfigMap updates it."""
+
+    def matches(self, code: CodeSpec) -> bool:
+        """Return whether the spec still asks for the code of this revision."""
+        return self.digest == code.digest and self.program_digest in ("", code.program_digest)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -19,6 +19,7 @@ def describe_code(job: Job, label: str | None) -> CodeSpec:
     source = job.run.source or SourceConfig()
     # Without its empty fields, the digest stays the same if a later release adds a kind of source.
     origin = {name: value for name, value in asdict(source).items() if value}
+    packages = [job.run.pip.packages, job.run.pip.requirements_file] if job.run.pip is not None else None
     volumes = [each.get("name") for each in raw.objects(job.template.spec, "volumes") if _has_config_map(each)]
     mounts = [
         mount for mount in raw.objects(job.template.trainer.fields, "volumeMounts") if mount.get("name") in volumes
@@ -35,6 +36,7 @@ def describe_code(job: Job, label: str | None) -> CodeSpec:
         built_in.append(label or "")
     return CodeSpec(
         digest=_hash([origin, label or "", job.run.command, job.run.args]),
+        program_digest=_hash([origin, job.run.command, job.run.args, packages]),
         pod_digest=_hash(built_in),
         mounts_config_map=bool(source.config_map or mounts),
         has_sub_path=any(mount.get("subPath") or mount.get("subPathExpr") for mount in mounts),

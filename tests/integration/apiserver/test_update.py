@@ -22,7 +22,7 @@ SPEC = {
     "checkpoint": {"volume": {"size": "1Gi"}},
 }
 EDITS = {"source": {"archive": {"sha256": "b" * 64}}, "command": ["python", "b.py"], "args": ["-v"], "revision": "2"}
-STARTED = {"incarnation": 1, "revision": {"digest": "a"}}
+STARTED = {"incarnation": 1, "revision": {"digest": "a", "programDigest": "b"}}
 
 
 def create(server: ApiServer, name: str, status: dict[str, Any], **spec: Any) -> None:
@@ -43,14 +43,20 @@ def test_update_leaves_the_workload_unchanged(server: ApiServer) -> None:
     def describe() -> tuple[Any, Any, Any]:
         job = parse_job(json.loads(server.kubectl("get", "dtj", "updated", "-n=team", "-o=json")))
         request, template = workload.build_request(job, "queue"), build_template(job, AgentEndpoint(url=""))
-        return job.code.digest, job.code.pod_digest, workload.build_workload(job, request, template, {})
+        return (
+            (job.code.digest, job.code.program_digest),
+            job.code.pod_digest,
+            workload.build_workload(job, request, template, {}),
+        )
 
     create(server, "updated", STARTED)
     versions = [describe()]
     for name, value in EDITS.items():
         assert "patched" in patch(server, "updated", **{name: value})
         versions.append(describe())
-    assert len({digest for digest, *_ in versions}) == 5
+    assert "patched" in patch(server, "updated", pip={"packages": ["tabulate"]})
+    versions.append(describe())
+    assert len({digest for digest, *_ in versions}) == 6
     assert all(version[1:] == versions[0][1:] for version in versions)
     assert "cannot be added or removed" in patch(server, "updated", source=None)
     assert "only while the job is suspended" in patch(server, "updated", image="trainer:2")
@@ -66,6 +72,7 @@ PRIVATE = {"command": None, "entrypoint": "a:b", "strategy": {"privacy": {"noise
         ("private", STARTED, PRIVATE, "with strategy.privacy"),
         ("finished", STARTED | {"completionTime": "2030-01-01T00:00:00Z"}, {}, "after the job has finished"),
         ("older", {"incarnation": 1}, {}, "until the operator has set status.revision"),
+        ("previous", {"incarnation": 1, "revision": {"digest": "a"}}, {}, "Upgrade the operator"),
     ],
 )
 def test_job_that_cannot_continue_refuses_an_update(
@@ -73,4 +80,5 @@ def test_job_that_cannot_continue_refuses_an_update(
 ) -> None:
     create(server, f"not-updated-{name}", status, **spec)
     assert problem in patch(server, f"not-updated-{name}", args=["-v"])
+    assert problem in patch(server, f"not-updated-{name}", pip={"packages": ["tabulate"]})
     assert "patched" in patch(server, f"not-updated-{name}", suspend=True)

@@ -200,6 +200,7 @@ class App:
         port_block = self._port_lock.getsockname()[1] if self._port_lock is not None else None
         report = replace(report, source=self._updater.source, port_block=port_block, is_idle=self._watchdog.is_idle)
         report = replace(report, revision=self._updater.number, has_new_source=self._updater.has_new_source)
+        report = replace(report, preparation=self._updater.preparation)
         seconds = self._watchdog.transfer_seconds + self._starter.evictor.seconds + self._volume.hung_seconds
         report = replace(report, transfer_seconds=int(seconds), is_volume_hanging=self._volume.is_hanging)
         report = replace(report, has_snapshot=self._snapshot_memory.has_snapshot, launch=self._command.state)
@@ -511,6 +512,7 @@ class App:
     def _use_code(self, code: Code) -> None:
         self._storage.replace_code(code.worker, code.environment)
         self._command.replace_command(code.worker, code.environment)
+        self._preflight.use_environment(code.environment)
         self._processes = self._command.program.processes
 
     def _start_when_updated(self, members: Membership, group_rank: int) -> None:

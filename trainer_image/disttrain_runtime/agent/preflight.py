@@ -51,12 +51,16 @@ class PreflightRunner:
         self.report: PreflightReport | None = None
         self._interpreter = interpreter
         self._gpus = count_visible_gpus(environment)
-        self._environment = build_default_environment(self._gpus) | dict(environment) | add_driver_path(environment)
+        self.use_environment(environment)
         self._memory = memory
         self._on_change = on_change
         self._request: PreflightRequest | None = None
         self._task: asyncio.Task[None] | None = None
         self._port_lock: socket.socket | None = None
+
+    def use_environment(self, environment: Mapping[str, str]) -> None:
+        """Run later checks in the environment of the job's programs, which says where their torch is."""
+        self._environment = build_default_environment(self._gpus) | dict(environment) | add_driver_path(environment)
 
     def on_assignment(self, assignment: Assignment, *, has_snapshot: bool) -> None:
         """Start the requested round. One that is running continues while the operator only tells the pod to wait."""

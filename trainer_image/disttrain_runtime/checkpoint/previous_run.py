@@ -134,6 +134,7 @@ def record_update(job_dir: Path, run: RunRecord) -> None:
     old = read_record(job_dir)
     if old is not None and old.job_uid == run.job_uid:
         new = replace(old, entrypoint=run.entrypoint, args=run.args, source_digest=run.source_digest)
+        new = replace(new, packages_digest=run.packages_digest)
         replace_file(job_dir / paths.RUN_RECORD, encode_record(new))
 
 

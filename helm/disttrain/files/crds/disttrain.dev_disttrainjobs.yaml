@@ -277,10 +277,6 @@ spec:
               message: 'spec.runtimeRef cannot be changed after creation. Delete the job and apply it again; its checkpoints
                 are kept (see spec.checkpoint.resume), unless it has whenDeleted: Delete.'
               fieldPath: .runtimeRef
-            - rule: has(self.pip) == has(oldSelf.pip) && (!has(self.pip) || self.pip == oldSelf.pip)
-              message: 'spec.pip cannot be changed after creation. Delete the job and apply it again; its checkpoints are
-                kept (see spec.checkpoint.resume), unless it has whenDeleted: Delete.'
-              fieldPath: .pip
             - rule: has(self.entrypoint) == has(oldSelf.entrypoint) && (!has(self.entrypoint) || self.entrypoint == oldSelf.entrypoint)
               message: 'spec.entrypoint cannot be changed after creation. Delete the job and apply it again; its checkpoints
                 are kept (see spec.checkpoint.resume), unless it has whenDeleted: Delete.'
@@ -499,14 +495,14 @@ spec:
               revision:
                 maxLength: 256
                 type: string
-                description: 'Any text, such as a version. Changing it, source, command or args updates the job: the ranks
-                  stop, the source is copied again, and training continues from the same state in the same pods. Change this
-                  field if only the content of a ConfigMap, a git branch or a volume is new. An update needs spec.checkpoint.volume,
+                description: 'Any text, such as a version. Changing it, source, command, args or pip updates the job: the
+                  ranks stop, the source is copied again, and training continues from the same state in the same pods. Change
+                  this field if only the content of a ConfigMap, a git branch or a volume is new. An update needs spec.checkpoint.volume,
                   and cannot be combined with strategy.privacy.'
               pip:
                 description: Python packages to add to those of the image. They are resolved and installed once per job, on
                   the volume. Packages of the image that satisfy the requirements, such as torch, are not installed again.
-                  Requires spec.checkpoint.
+                  Requires spec.checkpoint. A change updates the job (see revision).
                 type: object
                 x-kubernetes-validations:
                 - message: set packages, requirementsFile or both
@@ -1998,8 +1994,8 @@ spec:
               problems:
                 maxLength: 256
                 type: string
-                description: 'Reasons with commas between them. First, why the job has failed: the reason of the condition
-                  Failed and the class of the failure. Then, why the model may be wrong even if the job succeeds: NonFiniteWeights
+                description: 'Reasons with commas between them. First, why the job has failed or waits for a fix: the reason
+                  and the class of the failure. Then, why the model may be wrong even if the job succeeds: NonFiniteWeights
                   (see the warning Learning) and InexactRecovery (see the condition RecoveryExact).'
               conditions:
                 maxItems: 32
@@ -2356,9 +2352,13 @@ spec:
                     description: The number of updates so far.
                     type: integer
                   digest:
-                    description: A hash of these four fields.
+                    description: A hash of these fields without spec.pip.
                     maxLength: 64
                     type: string
+                  programDigest:
+                    maxLength: 64
+                    type: string
+                    description: A hash of these fields without spec.revision.
                   podDigest:
                     maxLength: 64
                     type: string
@@ -2372,6 +2372,13 @@ spec:
                   replacesPods:
                     type: boolean
                     description: Whether the pods from before the update are replaced.
+                  earlierSource:
+                    maxLength: 128
+                    type: string
+                    description: The digest of the source before an update that has changed only spec.revision.
+                  awaitsFix:
+                    type: boolean
+                    description: Whether the job was suspended while it waited for a fix, and has not run since.
               hold:
                 description: Present while the job waits for an update, and if it fails then.
                 required:
@@ -2532,7 +2539,7 @@ spec:
                 properties:
                   count:
                     default: 0
-                    description: Number of times that the group was restarted.
+                    description: Number of times that training was restarted after a failure.
                     type: integer
                   restoreReason:
                     maxLength: 64
@@ -3298,34 +3305,38 @@ spec:
             && (!has(self.spec.source) || self.spec.source == oldSelf.spec.source) && has(self.spec.revision) == has(oldSelf.spec.revision)
             && (!has(self.spec.revision) || self.spec.revision == oldSelf.spec.revision) && has(self.spec.command) == has(oldSelf.spec.command)
             && (!has(self.spec.command) || self.spec.command == oldSelf.spec.command) && has(self.spec.args) == has(oldSelf.spec.args)
-            && (!has(self.spec.args) || self.spec.args == oldSelf.spec.args))
-          message: 'spec.source, spec.revision, spec.command and spec.args cannot be changed in a job without spec.checkpoint.volume.
+            && (!has(self.spec.args) || self.spec.args == oldSelf.spec.args) && has(self.spec.pip) == has(oldSelf.spec.pip)
+            && (!has(self.spec.pip) || self.spec.pip == oldSelf.spec.pip))
+          message: 'spec.source, spec.revision, spec.command, spec.args and spec.pip cannot be changed in a job without spec.checkpoint.volume.
             Delete the job and apply it again; its checkpoints are kept (see spec.checkpoint.resume), unless it has whenDeleted:
             Delete.'
         - rule: (!has(self.spec.strategy) || !has(self.spec.strategy.privacy)) || (has(self.spec.source) == has(oldSelf.spec.source)
             && (!has(self.spec.source) || self.spec.source == oldSelf.spec.source) && has(self.spec.revision) == has(oldSelf.spec.revision)
             && (!has(self.spec.revision) || self.spec.revision == oldSelf.spec.revision) && has(self.spec.command) == has(oldSelf.spec.command)
             && (!has(self.spec.command) || self.spec.command == oldSelf.spec.command) && has(self.spec.args) == has(oldSelf.spec.args)
-            && (!has(self.spec.args) || self.spec.args == oldSelf.spec.args))
-          message: 'spec.source, spec.revision, spec.command and spec.args cannot be changed in a job with strategy.privacy.
+            && (!has(self.spec.args) || self.spec.args == oldSelf.spec.args) && has(self.spec.pip) == has(oldSelf.spec.pip)
+            && (!has(self.spec.pip) || self.spec.pip == oldSelf.spec.pip))
+          message: 'spec.source, spec.revision, spec.command, spec.args and spec.pip cannot be changed in a job with strategy.privacy.
             Delete the job and apply it again; its checkpoints are kept (see spec.checkpoint.resume), unless it has whenDeleted:
             Delete.'
         - rule: (!has(oldSelf.status) || !has(oldSelf.status.completionTime)) || (has(self.spec.source) == has(oldSelf.spec.source)
             && (!has(self.spec.source) || self.spec.source == oldSelf.spec.source) && has(self.spec.revision) == has(oldSelf.spec.revision)
             && (!has(self.spec.revision) || self.spec.revision == oldSelf.spec.revision) && has(self.spec.command) == has(oldSelf.spec.command)
             && (!has(self.spec.command) || self.spec.command == oldSelf.spec.command) && has(self.spec.args) == has(oldSelf.spec.args)
-            && (!has(self.spec.args) || self.spec.args == oldSelf.spec.args))
-          message: 'spec.source, spec.revision, spec.command and spec.args cannot be changed after the job has finished. Delete
-            the job and apply it again; its checkpoints are kept (see spec.checkpoint.resume), unless it has whenDeleted:
+            && (!has(self.spec.args) || self.spec.args == oldSelf.spec.args) && has(self.spec.pip) == has(oldSelf.spec.pip)
+            && (!has(self.spec.pip) || self.spec.pip == oldSelf.spec.pip))
+          message: 'spec.source, spec.revision, spec.command, spec.args and spec.pip cannot be changed after the job has finished.
+            Delete the job and apply it again; its checkpoints are kept (see spec.checkpoint.resume), unless it has whenDeleted:
             Delete.'
-        - rule: (!has(oldSelf.status) || !has(oldSelf.status.incarnation) || oldSelf.status.incarnation == 0 || has(oldSelf.status.revision)
-            || has(oldSelf.status.completionTime)) || (has(self.spec.source) == has(oldSelf.spec.source) && (!has(self.spec.source)
-            || self.spec.source == oldSelf.spec.source) && has(self.spec.revision) == has(oldSelf.spec.revision) && (!has(self.spec.revision)
-            || self.spec.revision == oldSelf.spec.revision) && has(self.spec.command) == has(oldSelf.spec.command) && (!has(self.spec.command)
-            || self.spec.command == oldSelf.spec.command) && has(self.spec.args) == has(oldSelf.spec.args) && (!has(self.spec.args)
-            || self.spec.args == oldSelf.spec.args))
-          message: spec.source, spec.revision, spec.command and spec.args cannot be changed until the operator has set status.revision.
-            Upgrade the operator, or wait until it is running.
+        - rule: (!has(oldSelf.status) || !has(oldSelf.status.incarnation) || oldSelf.status.incarnation == 0 || has(oldSelf.status.completionTime)
+            || (has(oldSelf.status.revision) && has(oldSelf.status.revision.programDigest))) || (has(self.spec.source) ==
+            has(oldSelf.spec.source) && (!has(self.spec.source) || self.spec.source == oldSelf.spec.source) && has(self.spec.revision)
+            == has(oldSelf.spec.revision) && (!has(self.spec.revision) || self.spec.revision == oldSelf.spec.revision) &&
+            has(self.spec.command) == has(oldSelf.spec.command) && (!has(self.spec.command) || self.spec.command == oldSelf.spec.command)
+            && has(self.spec.args) == has(oldSelf.spec.args) && (!has(self.spec.args) || self.spec.args == oldSelf.spec.args)
+            && has(self.spec.pip) == has(oldSelf.spec.pip) && (!has(self.spec.pip) || self.spec.pip == oldSelf.spec.pip))
+          message: spec.source, spec.revision, spec.command, spec.args and spec.pip cannot be changed until the operator has
+            set status.revision. Upgrade the operator, or wait until it is running.
         - rule: has(self.spec.source) == has(oldSelf.spec.source)
           message: 'spec.source cannot be added or removed, because it sets the working directory. Delete the job and apply
             it again; its checkpoints are kept (see spec.checkpoint.resume), unless it has whenDeleted: Delete.'

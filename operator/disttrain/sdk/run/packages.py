@@ -15,6 +15,7 @@ from disttrain_contract.credentials import find_token, has_url_password
 MAX_FILES = 100
 """The limit on the files that one requirements file includes, directly or through others."""
 _NESTED_FILE = re.compile(r"(?:-r|--requirement[ =])\s*(?!\w+://)(\S.*)")
+_NAME = re.compile(r"\w[\w.-]*+(?=$|[\s\[(<>=!~@;])")
 
 
 def add_packages(job: Manifest, options: JobOptions, is_available: Callable[[str], bool]) -> Manifest:
@@ -51,6 +52,22 @@ def add_packages(job: Manifest, options: JobOptions, is_available: Callable[[str
     pip |= {"packages": lines} if lines else {}
     spec = {name: value for name, value in job["spec"].items() if name != "pip"}
     return job | {"spec": spec | ({"pip": pip} if pip else {})}
+
+
+def extend_packages(job: Manifest, options: JobOptions, is_available: Callable[[str], bool]) -> Manifest:
+    """Like `add_packages`, but keep the job's requirements, except those of the packages that the options name."""
+    if not (options.pip or options.packages):
+        return job
+    old, new = job["spec"].get("pip") or {}, add_packages(job, options, is_available)["spec"].get("pip") or {}
+    names = {_find_name(line) for line in new.get("packages", ())}
+    lines = [*(line for line in old.get("packages", ()) if _find_name(line) not in names), *new.get("packages", ())]
+    pip = old | new | ({"packages": lines} if lines else {})
+    return job | {"spec": job["spec"] | {"pip": pip}} if pip else job
+
+
+def _find_name(line: str) -> str:
+    """Return the normalized name of the package that a line requires, or the whole line if it names none."""
+    return re.sub(r"[-_.]+", "-", match[0]).lower() if (match := _NAME.match(line)) else line
 
 
 def _list_requirements(file: Path, parents: tuple[str, ...], seen: set[str]) -> Iterator[str]:

@@ -1,4 +1,4 @@
-"""Gives a job on a cluster new files or a new command. `Client.update` calls it, for `disttrain run --update`.
+"""Gives a job on a cluster new files, packages or a command. `Client.update` calls it, for `disttrain run --update`.
 
 The API server checks the change before anything is uploaded, and the job changes last, so an interrupted upload leaves
 it as it was.
@@ -19,12 +19,15 @@ from disttrain.sdk.helper_pods import add_job_labels
 from disttrain.sdk.job import Job
 from disttrain.sdk.run import archive
 from disttrain.sdk.run.draft import list_changes
-from disttrain.sdk.run.files import FileSelection, select_files
+from disttrain.sdk.run.files import EntryKind, FileSelection, select_files
 from disttrain.sdk.run.options import JobOptions, Manifest, apply_options
+from disttrain.sdk.run.packages import extend_packages
 from disttrain.sdk.run.starter import SourceUpload
 from disttrain_contract.launch_line import find_spec_problem
 
-OPTIONS = frozenset({"command", "hold_seconds", "directory", "extra_files", "include", "exclude", "max_upload_bytes"})
+OPTIONS = frozenset({
+    "command", "pip", "packages", "hold_seconds", "directory", "extra_files", "include", "exclude", "max_upload_bytes",
+})  # fmt: skip
 """The fields of `JobOptions` that an update can have."""
 
 
@@ -43,6 +46,8 @@ def update_job(client: ClusterClient, name: str, options: JobOptions, report: Ca
     if problem := find_spec_problem(new["spec"]):
         raise errors.BadInput(f"the job cannot run this command: {problem}")
     files = _select_files(new["spec"], options, report)
+    uploaded = {entry.name for entry in files.entries if entry.kind is EntryKind.FILE} if files is not None else set()
+    new = extend_packages(new, options, uploaded.__contains__)
     with tempfile.TemporaryDirectory(prefix="disttrain-") as directory:
         upload = SourceUpload(files, Path(directory, "source.tar.gz"), report)
         new = upload.add_digest(new)
@@ -67,8 +72,8 @@ def _check_options(options: JobOptions) -> None:
     names = [f.name for f in fields(options) if getattr(options, f.name) != getattr(defaults, f.name)]
     if others := [name.replace("_", " ") for name in names if name not in OPTIONS]:
         raise errors.BadInput(
-            f"an update keeps the job's pods, so it can change only the files, the command and the hold, but not: "
-            f"{', '.join(others)}",
+            "an update keeps the job's pods, so it can change only the files, the command, the packages and the "
+            f"hold, but not: {', '.join(others)}",
             hint="remove these options, or suspend the job and continue with --resume JOB --checkpoint-resume Always",
         )
 
@@ -89,7 +94,8 @@ def _select_files(spec: Manifest, options: JobOptions, report: Callable[[str], N
 def _build_patch(job: Job, spec: Mapping[str, Any], *, has_files: bool) -> Manifest:
     """Return the fields of the spec that change. None removes a field."""
     old = job.raw["spec"]
-    patch = {name: spec.get(name) for name in ("source", "command", "args") if spec.get(name) != old.get(name)}
+    names = "source", "command", "args", "pip"
+    patch = {name: spec.get(name) for name in names if spec.get(name) != old.get(name)}
     if not patch and not has_files:  # Only the job can tell whether its ConfigMap, branch or volume has changed.
         patch["revision"] = uuid.uuid4().hex[:8]
     seconds = (spec.get("recovery") or {}).get("holdSeconds")

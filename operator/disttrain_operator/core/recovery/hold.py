@@ -64,7 +64,7 @@ def _compute_end(observed: ObservedJob, hold: Hold) -> datetime:
 
 def _describe(observed: ObservedJob, status: Status, hold: Hold, now: datetime) -> Status:
     source = observed.job.run.source
-    change = "spec.source, spec.command, spec.args or spec.revision"
+    change = "spec.source, spec.command, spec.args, spec.pip or spec.revision"
     if source is not None and source.config_map:
         change = f"ConfigMap {source.config_map}, {change}"
     message = (
@@ -107,11 +107,16 @@ def fail_if_expired(observed: ObservedJob, now: datetime) -> Plan | None:
     hold, revision = job.status.hold, job.status.revision
     if hold is None or now < _compute_end(observed, hold):
         return None
-    if job.code is not None and revision is not None and job.code.digest != revision.digest:
+    if job.code is not None and revision is not None and not revision.matches(job.code):
         return None  # The update may have arrived in time, while no operator was running.
     return finish.fail(observed, progress.apply_reports(observed, now), now, hold.reason, hold.message)
 
 
 def clear_if_suspended(status: Status) -> Status:
-    """End the hold of a suspended job, so that resuming starts its code once more, perhaps with other resources."""
-    return replace(status, hold=None) if finish.was_suspended(status) else status
+    """End the hold of a suspended job, so that resuming starts it once more, perhaps with other resources.
+
+    The job still takes the fix that it has waited for, if its new pods find one in its ConfigMap.
+    """
+    if status.hold is None or not finish.was_suspended(status):
+        return status
+    return replace(update.end_hold(status), revision=status.revision and replace(status.revision, awaits_fix=True))

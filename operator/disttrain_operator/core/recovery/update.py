@@ -1,4 +1,4 @@
-"""Updates: a job continues from its state with another source, command or arguments.
+"""Updates: a job continues from its state with another source, command, arguments or packages.
 
 An update is a planned restart, like a resize. `begin` records the next revision and incarnation. The old ranks take a
 last snapshot, and once all of them have exited, the agents copy the new source and start the new command. The revision
@@ -49,26 +49,34 @@ def begin(observed: ObservedJob, now: datetime) -> Plan | None:
     old = job.status.revision
     if old is None or job.code is None:
         return None
-    if job.code.digest == old.digest and not (job.status.hold is not None and _has_new_source(observed)):
+    awaits_fix = job.status.hold is not None or old.awaits_fix
+    if old.matches(job.code) and not (awaits_fix and _has_new_source(observed)):
         return None
-    status = progress.apply_reports(observed, now)
+    status = end_hold(progress.apply_reports(observed, now))
     revision = _build_next_revision(observed, old, job.code)
     use = source.choose_snapshot_use(observed, status, member_indices(job))
     if is_true(status.conditions, ConditionType.RUNNING) and status.progress is not None:
         status = replace(status, resized_at_step=status.progress.step, lost_steps=None)
     message = f"revision {revision.number} begins: the ranks start again with the updated code"
     status = set_job_condition(observed, _forget_faults(status), ConditionType.RUNNING, False, UPDATING, message, now)
-    status = replace(
-        status, incarnation=revision.incarnation, revision=revision, source=None, snapshot_use=use, hold=None
-    )
+    status = replace(status, incarnation=revision.incarnation, revision=revision, source=None, snapshot_use=use)
     return Plan(status=status, requeue_at=now, reason=message)
+
+
+def end_hold(status: Status) -> Status:
+    """Return the status without its hold, if it has one. To continue after that failure counts as a recovery."""
+    return status if status.hold is None else replace(status, hold=None, recoveries=status.recoveries + 1)
 
 
 def _build_next_revision(observed: ObservedJob, old: RevisionState, code: CodeSpec) -> RevisionState:
     has_stale_pods = old.replaces_pods and any(pod.incarnation < old.incarnation for pod in _list_pods(observed))
+    version = observed.job.status.source
+    is_only_relabeled = code.digest != old.digest and code.program_digest == old.program_digest
     return RevisionState(
         number=old.number + 1,
         digest=code.digest,
+        program_digest=code.program_digest,
+        earlier_source=version.digest if version is not None and is_only_relabeled else None,
         pod_digest=code.pod_digest,
         incarnation=observed.job.status.incarnation + 1,
         is_pending=True,
@@ -190,8 +198,10 @@ def track_revision(observed: ObservedJob, status: Status, now: datetime) -> Stat
     if code is None or status.incarnation == 0:
         return status
     revision = status.revision or RevisionState(digest=code.digest)
-    if revision.digest == code.digest:  # A suspended job may get another number of ranks without an update.
-        revision = replace(revision, pod_digest=code.pod_digest)
+    if revision.matches(code):  # A suspended job may get another number of ranks without an update.
+        revision = replace(revision, program_digest=code.program_digest, pod_digest=code.pod_digest)
+    if is_true(status.conditions, ConditionType.RUNNING):
+        revision = replace(revision, awaits_fix=False)
     old = observed.job.status.revision
     is_same = old is not None and old.number == revision.number
     if revision.is_pending and is_same:

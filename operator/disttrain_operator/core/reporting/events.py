@@ -29,6 +29,7 @@ def list_events(old: Status, new: Status) -> tuple[Event, ...]:
         changed = [c for c in changed if c.reason != "Running"]  # The restore implies it.
     events += _list_verdict_events(old, new)
     events += _list_warning_events(old, new)
+    events += _list_source_events(old, new)
     events += (Event(c.reason, c.message, warning=is_problem(c.type, c.status, c.reason)) for c in changed)
     return tuple(events)
 
@@ -55,6 +56,17 @@ def _list_warning_events(old: Status, new: Status) -> Iterator[Event]:
     for warning in old.warnings:
         if find_warning(new, warning.type) is None and is_true(new.conditions, ConditionType.RUNNING):
             yield Event("Resolved", f"the warning {warning.reason} no longer applies")
+
+
+def _list_source_events(old: Status, new: Status) -> Iterator[Event]:
+    """Report an update that was probably meant to bring new files, and has found the old ones."""
+    if old.source is None and new.source and new.revision and new.source.digest == new.revision.earlier_source:
+        message = (
+            f"revision {new.revision.number} has the same files in spec.source as the one before. If you have changed "
+            "them, push your commit, or give the ConfigMap a new name: running pods keep the first content of an "
+            "immutable one"
+        )
+        yield Event("SourceUnchanged", message, warning=True)
 
 
 def _needs_event(old: Condition | None, new: Condition) -> bool:

@@ -172,11 +172,18 @@ def _compute_running_state(status: Status, running: Condition) -> str:
     return NON_FINITE_WEIGHTS if has_non_finite_weights(status) else "Running"
 
 
-def list_problems(status: Status) -> list[str]:
-    """Return why the job has failed, if it has, and then the problems of its result."""
-    reasons = []
+def find_failure_reason(status: Status) -> str | None:
+    """Return the reason with which the job has failed, or will fail unless it is fixed."""
     if (failed := find(status.conditions, ConditionType.FAILED)) is not None and failed.status == "True":
-        reasons.append(failed.reason)
+        return failed.reason
+    return status.hold.reason if status.hold is not None else None
+
+
+def list_problems(status: Status) -> list[str]:
+    """Return why the job has failed or waits for a fix, if it does, and then the problems of its result."""
+    reasons = []
+    if (reason := find_failure_reason(status)) is not None:
+        reasons.append(reason)
         # A reason such as BudgetExhausted does not say what went wrong.
         if (last := status.last_recovery) is not None and last.incarnation == status.last_started:
             reasons.append(last.failure_class)

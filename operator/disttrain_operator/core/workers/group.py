@@ -356,6 +356,7 @@ def _build_revision(job: Job) -> Revision | None:
         command=job.run.command,
         args=job.run.args,
         source=job.run.source,
+        pip=job.run.pip,
         is_pending=revision.is_pending,
         awaits_mounts=job.code is not None and job.code.mounts_config_map,
     )

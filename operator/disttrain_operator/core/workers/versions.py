@@ -26,12 +26,14 @@ def index_by_build(pods: Iterable[Pod]) -> dict[str, Pod]:
 
 
 def ignores_source(observed: ObservedJob, pod: Pod) -> bool:
-    """Return whether a pod's agent would take the newest state, although the job has given that up.
+    """Return whether a pod's agent would take the newest state, or keep its packages, against the job's decision.
 
     `MEMORY` only permits a shortcut to the same state, so an ordinary restart keeps the older pods and their memory.
     """
-    is_given_up = observed.job.status.state_source not in (StateSource.NEWEST, StateSource.MEMORY)
-    return is_given_up and pod.report is not None and pod.report.version < VERSION
+    job = observed.job
+    is_given_up = job.status.state_source not in (StateSource.NEWEST, StateSource.MEMORY)
+    may_have_new_packages = job.run.pip is not None and (revision := job.status.revision) and revision.is_pending
+    return bool(is_given_up or may_have_new_packages) and pod.report is not None and pod.report.version < VERSION
 
 
 def describe_mismatch(observed: ObservedJob) -> str | None:

@@ -208,7 +208,6 @@ def test_oversized_status_is_shortened_to_the_schema() -> None:
     # These are written only for other values than those of `fill`.
     absent = [
         "status.selector",  # The reconciler adds it.
-        "status.problems",
         "status.workers.ready",
         "status.workers.active",
         "status.instrumentation.canResize",

@@ -37,8 +37,16 @@ def test_command_replaces_the_arguments_too(api: FakeApi, client: Client) -> Non
 
 def test_options_that_need_new_pods_are_refused(api: FakeApi, client: Client) -> None:
     put_job(api, GIT)
-    with pytest.raises(errors.BadInput, match="but not: image, packages"):
+    with pytest.raises(errors.BadInput, match="but not: image\n"):
         client.update("train", JobOptions(image="trainer:2", packages=("peft",)))
+
+
+def test_packages_are_added_to_those_of_the_job(api: FakeApi, client: Client) -> None:
+    put_job(api, GIT)
+    client.update("train", JobOptions(packages=("peft", "Scikit_Learn==1.5", "git+https://example.com/a.git")))
+    spec = client.update("train", JobOptions(packages=("scikit-learn>=1.6", "git+https://example.com/b.git"))).spec
+    names = [line.removeprefix("git+https://example.com/") for line in spec["pip"]["packages"]]
+    assert names == ["peft", "a.git", "scikit-learn>=1.6", "b.git"] and "revision" not in spec
 
 
 def test_finished_job_is_refused(api: FakeApi, client: Client) -> None:

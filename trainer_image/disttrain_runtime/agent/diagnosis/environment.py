@@ -64,8 +64,9 @@ def explain_failure(failure: Failure) -> Failure:
         )
         return replace(failure, failure_class=FailureClass.INEXACT, message=message)
     if match := _MISSING_MODULE.search(failure.message) or _MISSING_LIBRARY.search(failure.message):
-        advice = f"the image lacks {match[1]}, or the command's Python does not find it; install it in the image"
-        advice += " or with spec.pip (disttrain run --pip)" if match.re is _MISSING_MODULE else ""
+        advice = f"the image lacks {match[1]}, or the command's Python does not find it; "
+        advice += "add its package to spec.pip (disttrain run --pip), or " if match.re is _MISSING_MODULE else ""
+        advice += "install it in the image"
         kind = FailureClass.UNUSABLE_IMAGE
         if is_local_run():
             variable = "PYTHONPATH" if match.re is _MISSING_MODULE else "LD_LIBRARY_PATH"

@@ -18,10 +18,11 @@ import sysconfig
 import tempfile
 import uuid
 import venv
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from importlib import metadata
 from importlib.util import find_spec
+from itertools import islice
 from pathlib import Path
 
 from disttrain_contract import env, paths
@@ -83,14 +84,59 @@ class PackageInstaller:
     environment: Mapping[str, str]
     report: Callable[[Preparation], None]
 
+    @property
+    def _record_path(self) -> Path:
+        return self.job_dir / paths.PREPARATION / "packages.json"
+
+    def find_record(self) -> PackageRecord | None:
+        """Return the job's installation, if it has one. Raises `PackageError` if this pod cannot use it, or OSError."""
+        record = read_record(self._record_path, PackageRecord)
+        if record is None or record.job_uid != self.job_uid:
+            return None
+        self._check_installation(record)
+        return record
+
+    def update(self) -> PackageRecord:
+        """Return an installation of the present requirements. If that fails, the job keeps its earlier one.
+
+        Packages keep their versions if the requirements allow it, because the job's state was made with them.
+        Raises `PackageError` or OSError.
+        """
+        if (old := self.find_record()) is None:
+            return self.install_once()
+        if (record := self._describe_installation()).digest == old.digest:
+            return old
+        parent = self.job_dir / paths.PACKAGES
+        installed = metadata.distributions(path=_list_site_directories(parent / old.directory))
+        self._install(parent / record.directory, _pin_versions(installed))
+        write_record(self._record_path, record)
+        for unused in set(parent.glob("pip-*")) - {parent / record.directory}:
+            shutil.rmtree(unused, ignore_errors=True)
+        return record
+
+    def build_environment(self, record: PackageRecord | None) -> dict[str, str]:
+        """Return the variables with which the job's programs find these packages, in the place of any earlier ones."""
+        parent, base = self.job_dir / paths.PACKAGES, self.environment
+        path = [each for each in base.get("PATH", os.defpath).split(os.pathsep) if Path(each).parent.parent != parent]
+        if record is None:
+            return {env.PACKAGES_DIGEST: "", env.PACKAGES_PATH: "", "PATH": os.pathsep.join(path)}
+        prefix = parent / record.directory
+        site = None if env.PACKAGES_PYTHON_PREFIX in base else SITE_DIRECTORY
+        return {
+            env.PACKAGES_DIGEST: record.digest,
+            env.PACKAGES_PATH: os.pathsep.join(_list_site_directories(prefix)),
+            env.PACKAGES_PYTHON_PREFIX: sys.prefix,
+            "PYTHONPATH": os.pathsep.join(filter(None, [site, base.get("PYTHONPATH")])),
+            "PATH": os.pathsep.join([str(prefix / "bin"), *path]),
+        }
+
     def install_once(self) -> PackageRecord:
         """Return the job's installation, and create it if there is none. Raises `PackageError` or OSError."""
-        path = self.job_dir / paths.PREPARATION / "packages.json"
+        if (own := self.find_record()) is not None:
+            return own
+        path = self._record_path
         parent = self.job_dir / paths.PACKAGES
         old = read_record(path, PackageRecord)
-        if old is not None and old.job_uid == self.job_uid:
-            self._check_installation(old)
-            return old
         record = self._describe_installation()
         if (
             old is not None
@@ -101,11 +147,10 @@ class PackageInstaller:
             logger.info("using the packages of the earlier job, which had the same requirements")
             record = replace(record, directory=old.directory)
         else:
-            self.report(Preparation(activity="installing the packages of spec.pip"))
             path.unlink(missing_ok=True)
             for unused in parent.glob("pip-*"):  # The volume may have no room for two installations.
                 shutil.rmtree(unused, ignore_errors=True)
-            self._install(parent / record.directory)
+            self._install(parent / record.directory, {})
         write_record(path, record)
         return record
 
@@ -147,7 +192,8 @@ class PackageInstaller:
                 "list the requirements in spec.pip.packages"
             ) from None
 
-    def _install(self, prefix: Path) -> None:
+    def _install(self, prefix: Path, earlier: Mapping[str, str]) -> None:
+        self.report(Preparation(activity="installing the packages of spec.pip"))
         prefix.mkdir(parents=True)
         with tempfile.TemporaryDirectory(prefix="disttrain-pip-") as name:
             temporary = Path(name)
@@ -158,15 +204,17 @@ class PackageInstaller:
             if self.pip.packages:
                 (temporary / "spec.pip.packages").write_text("\n".join(self.pip.packages))
                 command += ["--requirement", str(temporary / "spec.pip.packages")]
-            code, lines = self._run_pip_keeping_torch(command, temporary / "constraints.txt")
+            code, lines = self._run_pip_keeping_versions(command, temporary / "constraints.txt", earlier)
         if code != 0:
             shutil.rmtree(prefix, ignore_errors=True)
             raise PackageError(describe_pip_failure(code, lines), "\n".join(lines))
         _replace_interpreter(prefix / "bin", python)
         sync_tree(prefix)
 
-    def _run_pip_keeping_torch(self, command: Sequence[str], constraints: Path) -> tuple[int, list[str]]:
-        """Prefer the versions that fit the image's torch. The newest torchvision, for example, would replace it."""
+    def _run_pip_keeping_versions(
+        self, command: Sequence[str], constraints: Path, earlier: Mapping[str, str]
+    ) -> tuple[int, list[str]]:
+        """Prefer the `earlier` pins, and then the image's torch, which the newest torchvision would replace."""
         environment = {
             name: value for name, value in self.environment.items() if name not in ("PIP_TARGET", "PIP_ROOT")
         }
@@ -177,9 +225,15 @@ class PackageInstaller:
                 [*command, *options], environment, self.directory, lambda x: not _ROUTINE_OUTPUT.match(x)
             )
 
-        torch = next(iter(metadata.distributions(name="torch", path=_list_import_path())), None)
-        if torch is None:
-            return run()
+        torch = _pin_versions(islice(metadata.distributions(name="torch", path=_list_import_path()), 1))
+        for pins in filter(None, (earlier and {**torch, **earlier}, torch)):
+            constraints.write_text("\n".join(pins.values()))
+            code, lines = run("--constraint", str(constraints))
+            conflict = next((line.partition("(constraint) ")[2] for line in lines if "(constraint) " in line), None)
+            if code == 0 or conflict is None:
+                return code, lines
+            logger.info("the requirements exclude the installed %s, so another version is installed", conflict)
+        return run()
         constraints.write_text(f"torch=={torch.version}\n")
         code, lines = run("--constraint", str(constraints))
         if code == 0 or not any(f"(constraint) torch=={torch.version}" in line for line in lines):
@@ -212,17 +266,12 @@ def describe_pip_failure(code: int, lines: Sequence[str]) -> str:
     return f"cannot install spec.pip: {cause[:600].rstrip('.')}. {fix}"
 
 
-def build_package_environment(job_dir: Path, record: PackageRecord, base: Mapping[str, str]) -> dict[str, str]:
-    """Return the variables with which the job's Python processes and shells find the packages and their scripts."""
-    prefix = job_dir / paths.PACKAGES / record.directory
-    directories = sorted({path.resolve() for path in prefix.glob("lib*/*/site-packages")})
-    return {
-        env.PACKAGES_DIGEST: record.digest,
-        env.PACKAGES_PATH: os.pathsep.join(map(str, directories)),
-        env.PACKAGES_PYTHON_PREFIX: sys.prefix,
-        "PYTHONPATH": os.pathsep.join(filter(None, [SITE_DIRECTORY, base.get("PYTHONPATH")])),
-        "PATH": os.pathsep.join([str(prefix / "bin"), base.get("PATH", os.defpath)]),
-    }
+def _list_site_directories(prefix: Path) -> list[str]:
+    return sorted({str(path.resolve()) for path in prefix.glob("lib*/*/site-packages")})
+
+
+def _pin_versions(distributions: Iterable[metadata.Distribution]) -> dict[str, str]:
+    return {each.name: f"{each.name}=={each.version}" for each in distributions}
 
 
 def _hash(value: object) -> str:

@@ -16,19 +16,21 @@ from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path, PurePosixPath
 from pkgutil import resolve_name
+from typing import TYPE_CHECKING
 
 from disttrain_contract import env, paths
 from disttrain_contract.agent_protocol import AgentState, Preparation, Report
-from disttrain_contract.env import SourceConfig, WorkerEnv
+from disttrain_contract.env import PipConfig, SourceConfig, WorkerEnv
 from disttrain_contract.exits import ExitCode
 from disttrain_contract.failures import FailureClass
 from disttrain_runtime.agent.launching.launch import get_job_directory
 from disttrain_runtime.agent.launching.working_directory import find_working_directory
 from disttrain_runtime.agent.preparation.earlier_saves import set_aside_earlier_saves
-from disttrain_runtime.agent.preparation.errors import PackageError, PreparationError, SourceError
+from disttrain_runtime.agent.preparation.errors import PreparationError, SourceError
 from disttrain_runtime.agent.preparation.fetch import FetchedSource, SourceFetcher
 from disttrain_runtime.agent.preparation.records import read_record, write_record
 from disttrain_runtime.agent.preparation.reporter import PreparationReporter
+from disttrain_runtime.agent.preparation.update import read_revision
 from disttrain_runtime.agent.preparation.work_copy import SourceRecord, WorkCopy
 from disttrain_runtime.agent.reporting.output import PodOutput
 from disttrain_runtime.agent.reporting.termination import build_failed_report
@@ -36,6 +38,9 @@ from disttrain_runtime.checkpoint.locks import file_lock
 from disttrain_runtime.checkpoint.previous_run import record_update
 from disttrain_runtime.run_record import RunRecord, build_record, describe_ways_forward
 from disttrain_runtime.system.durable import ensure_directory
+
+if TYPE_CHECKING:
+    from disttrain_runtime.agent.preparation.install import PackageInstaller
 
 logger = logging.getLogger(__name__)
 
@@ -83,7 +88,8 @@ def _try_to_prepare(
 ) -> dict[str, str] | Report:
     try:
         with _raise_on_sigterm(early_signals), PreparationReporter(worker, token_file) as reporter:
-            return prepare_job(worker, environment, reporter.report)
+            is_updated = read_revision(Path(token_file).with_name(paths.REVISION_FILE.name)) > 0
+            return prepare_job(worker, environment, reporter.report, is_updated=is_updated)
     except _Terminated:
         return Report(incarnation=0, state=AgentState.STOPPED)
     except PreparationError as error:
@@ -99,9 +105,15 @@ def _try_to_prepare(
 
 
 def prepare_job(
-    worker: WorkerEnv, environment: Mapping[str, str], report: Callable[[Preparation], None]
+    worker: WorkerEnv,
+    environment: Mapping[str, str],
+    report: Callable[[Preparation], None],
+    *,
+    is_updated: bool = False,
 ) -> dict[str, str]:
     """Prepare the source and packages unless another pod has, and return the environment for the job's programs.
+
+    A pod of a job that `is_updated` leaves the installation to `prepare_revision`, whose errors the pod survives.
 
     Raises:
         PreparationError: The source or the packages are unusable.
@@ -116,11 +128,16 @@ def prepare_job(
         resolve_name(SHARE_PREPARATION)(
             worker, job_dir, report, lambda: _prepare_directory(worker, job_dir, environment, report)
         )
-    return _prepare_directory(worker, job_dir, environment, report)
+    return _prepare_directory(worker, job_dir, environment, report, is_updated=is_updated)
 
 
 def _prepare_directory(
-    worker: WorkerEnv, job_dir: Path, environment: Mapping[str, str], report: Callable[[Preparation], None]
+    worker: WorkerEnv,
+    job_dir: Path,
+    environment: Mapping[str, str],
+    report: Callable[[Preparation], None],
+    *,
+    is_updated: bool = False,
 ) -> dict[str, str]:
     run = worker.run
     result = dict(environment)
@@ -133,17 +150,28 @@ def _prepare_directory(
             working_dir = find_working_directory(worker, environment) or Path.cwd()
             set_aside_earlier_saves(job_dir, worker.job_uid, working_dir, environment.get(env.FIRST_JOB_DIR, ""))
         if run.pip is not None:
-            from disttrain_runtime.agent.preparation import install  # Its imports would delay other jobs.
-
-            start = job_dir / paths.WORK if run.source is not None else find_working_directory(worker, environment)
-            installer = install.PackageInstaller(
-                pip=run.pip, job_dir=job_dir, job_uid=worker.job_uid, directory=start or Path.cwd(),
-                environment=environment, report=report,
-            )  # fmt: skip
-            result |= install.build_package_environment(job_dir, installer.install_once(), environment)
+            installer = _create_installer(worker, run.pip, job_dir, environment, report)
+            if (packages := installer.find_record() if is_updated else installer.install_once()) is not None:
+                result |= installer.build_environment(packages)
     if run.source is not None and run.entrypoint is not None and run.working_dir is not None:
         result["PYTHONPATH"] = os.pathsep.join(filter(None, [str(job_dir / paths.WORK), result.get("PYTHONPATH")]))
     return result
+
+
+def _create_installer(
+    worker: WorkerEnv,
+    pip: PipConfig,
+    job_dir: Path,
+    environment: Mapping[str, str],
+    report: Callable[[Preparation], None],
+) -> PackageInstaller:
+    from disttrain_runtime.agent.preparation.install import PackageInstaller  # Its imports would delay other jobs.
+
+    start = job_dir / paths.WORK if worker.run.source is not None else find_working_directory(worker, environment)
+    return PackageInstaller(
+        pip=pip, job_dir=job_dir, job_uid=worker.job_uid, directory=start or Path.cwd(), environment=environment,
+        report=report,
+    )  # fmt: skip
 
 
 def _prepare_source(
@@ -189,16 +217,19 @@ class RevisionRecord:
     number: int
 
 
-def prepare_revision(worker: WorkerEnv, environment: Mapping[str, str], number: int) -> dict[str, str]:
-    """Copy the source of an update unless another pod has, and return the variables that change with it.
+def prepare_revision(
+    worker: WorkerEnv, environment: Mapping[str, str], number: int, report: Callable[[Preparation], None]
+) -> dict[str, str]:
+    """Put the source and packages of an update on the volume unless another pod has, and return their variables.
 
     Args:
-        worker: The pod's configuration, with the source and the command of the update.
+        worker: The pod's configuration, with the source, the command and the packages of the update.
         environment: The environment of the job's programs.
         number: The number of the revision.
+        report: Called before packages are installed.
 
     Raises:
-        PreparationError: The source is unusable or needs other packages. The working copy is unchanged.
+        PreparationError: The source is unusable, or the packages cannot be installed.
         OSError: The volume has failed.
     """
     job_dir = Path(get_job_directory(worker) or "")
@@ -213,9 +244,13 @@ def prepare_revision(worker: WorkerEnv, environment: Mapping[str, str], number: 
                 raise SourceError(f"the record of the job's source in {path.parent} was deleted. Submit the job again")
             if not is_installed:
                 with _fetch_source(source, job_dir, environment, partial(_refuse_to_wait, source)) as fetched:
-                    _check_requirements(worker, job_dir, fetched)
                     record = copy.update(record, fetched, _identify_run(worker, environment))
             variables = {env.SOURCE_DIGEST: record.digest, env.SOURCE_COMMIT: record.commit}
+        if (pip := worker.run.pip) is not None:
+            installer = _create_installer(worker, pip, job_dir, environment, report)
+            variables |= installer.build_environment(installer.install_once() if is_installed else installer.update())
+        elif environment.get(env.PACKAGES_DIGEST):
+            variables |= _create_installer(worker, PipConfig(), job_dir, environment, report).build_environment(None)
         if not is_installed:
             record_update(job_dir, build_record(worker.job_uid, worker.run, {**environment, **variables}))
             write_record(path, RevisionRecord(worker.job_uid, number))
@@ -227,19 +262,6 @@ def _refuse_to_wait(source: SourceConfig, preparation: Preparation) -> None:
     if preparation.is_blocked:
         name = f"ConfigMap {source.config_map}" if source.config_map else f"Secret {source.secret}"
         raise SourceError(f"{name} of spec.source does not exist or is empty. Create it, and change spec.revision")
-
-
-def _check_requirements(worker: WorkerEnv, job_dir: Path, source: FetchedSource) -> None:
-    """Refuse other packages, because the fork servers have imported the installed ones."""
-    name = worker.run.pip.requirements_file if worker.run.pip is not None else ""
-    if not name or Path(name).is_absolute():
-        return
-    old, new = (root / name for root in (job_dir / paths.WORK, source.root))
-    if old.is_file() and not (new.is_file() and new.read_bytes() == old.read_bytes()):
-        raise PackageError(
-            f"the update changes {name}, but a running job cannot get other packages. Undo that change, or create "
-            "the job again with spec.checkpoint.resume: Always"
-        )
 
 
 def _identify_run(worker: WorkerEnv, environment: Mapping[str, str]) -> RunRecord:

@@ -1,8 +1,8 @@
-"""`CodeUpdater`: gives a running pod the source and the command of a later revision.
+"""`CodeUpdater`: gives a running pod the source, the command and the packages of a later revision.
 
 The agent asks it before each start of its ranks. The operator forms that group only after all old ranks have exited,
-so no file changes under a running program. As at the job's start, the first agent to get the lock copies the source,
-and all others find its record.
+so no file changes under a running program. As at the job's start, the first agent to get the lock copies the source
+and installs the packages, and all others find its record.
 """
 
 from __future__ import annotations
@@ -13,10 +13,12 @@ import time
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
+from typing import Any
 
 from disttrain_contract import env, paths
-from disttrain_contract.agent_protocol import Revision, SourceVersion
+from disttrain_contract.agent_protocol import Preparation, Revision, SourceVersion
 from disttrain_contract.env import WorkerEnv
 from disttrain_contract.exits import ExitCode
 from disttrain_contract.failures import FailureClass
@@ -39,6 +41,14 @@ class Code:
     environment: Mapping[str, str]
 
 
+def read_revision(file: Path) -> int:
+    """Return the revision in a pod's `paths.REVISION_FILE`, or 0 if it has none."""
+    try:
+        return int(file.read_text())
+    except (OSError, ValueError):
+        return 0
+
+
 class CodeUpdater:
     """Follows the revisions of one pod. Runs on the event loop.
 
@@ -52,6 +62,7 @@ class CodeUpdater:
         number: The revision whose source the pod uses.
         failure: Why the latest revision cannot be run, if it cannot.
         has_new_source: See `Report.has_new_source`.
+        preparation: The activity of an update that this pod is carrying out.
     """
 
     def __init__(
@@ -63,13 +74,15 @@ class CodeUpdater:
         self._on_change = on_change
         self.number = 0
         self.failure: Failure | None = None
-        self.has_new_source = False
+        self.preparation: Preparation | None = None
         self._task: asyncio.Task[None] | None = None
         self._attempted_incarnation = self._held_incarnation = 0
         self._hold_save: asyncio.Future[bool] | None = None
         self._mount = Path(code.environment.get(env.SOURCE_MOUNT, paths.SOURCE_MOUNT))
         self._seen_digest = code.environment.get(env.SOURCE_DIGEST, "")
         """The version of the ConfigMap that the job has run or has refused."""
+        # The first report must have this, because the operator then decides with which code a resumed job starts.
+        self.has_new_source = self._hash_config_map() not in ("", self._seen_digest)
 
     @property
     def source(self) -> SourceVersion | None:
@@ -100,38 +113,41 @@ class CodeUpdater:
         if revision.awaits_mounts:
             await self._wait_for_mounts(revision.number)
         worker = self._code.worker
-        run = replace(worker.run, command=revision.command, args=revision.args, source=revision.source)
+        run = replace(
+            worker.run, command=revision.command, args=revision.args, source=revision.source, pip=revision.pip
+        )
         worker = replace(worker, run=run)
         self._seen_digest = self._hash_config_map() or self._seen_digest
         try:
-            variables = await asyncio.to_thread(_install, worker, self._code.environment, revision.number)
+            report = partial(asyncio.get_running_loop().call_soon_threadsafe, self._report)
+            variables = await asyncio.to_thread(_install, worker, self._code.environment, revision.number, report)
             self._code = Code(worker, {**self._code.environment, **variables})
             self._use_code(self._code)
         except PreparationError as error:
             self.failure = _build_failure(ExitCode.USER_ERROR, error.failure_class, str(error), error.output)
         except Exception as error:  # Whatever it is, the ranks must not start with the old code.
-            message = f"cannot copy the updated source to the volume: {error}"
+            message = f"cannot put the updated code on the volume: {error}"
             self.failure = _build_failure(ExitCode.STORAGE_ERROR, FailureClass.STORAGE, message, "")
         else:
             self.number, self.failure = revision.number, None
             self._seen_digest = variables.get(env.SOURCE_DIGEST, "")
             logger.info("the code of revision %d is ready", revision.number)
+        self.preparation = None
+        self._on_change()
+
+    def _report(self, preparation: Preparation) -> None:
+        logger.info("%s", preparation.activity)
+        self.preparation = preparation
         self._on_change()
 
     async def _wait_for_mounts(self, number: int) -> None:
         """Wait until the kubelet has refreshed the pod's volumes since the update. Before, they have the old code."""
         logger.info("waiting for the kubelet to refresh the pod's ConfigMaps")
-        while self._read_mounted_revision() < number:
+        while read_revision(self._revision_file) < number:
             await asyncio.sleep(MOUNT_POLL_SECONDS)
         with suppress(OSError):
             age = time.time() - self._revision_file.stat().st_mtime  # noqa: TID251 - the kubelet has read this clock
             await asyncio.sleep(min(MOUNT_SETTLE_SECONDS - age, MOUNT_SETTLE_SECONDS))
-
-    def _read_mounted_revision(self) -> int:
-        try:
-            return int(self._revision_file.read_text())
-        except (OSError, ValueError):
-            return 0
 
     def _hash_config_map(self) -> str:
         source = self._code.worker.run.source
@@ -156,10 +172,12 @@ class CodeUpdater:
                 self._on_change()
 
 
-def _install(worker: WorkerEnv, environment: Mapping[str, str], number: int) -> dict[str, str]:
+def _install(
+    worker: WorkerEnv, environment: Mapping[str, str], number: int, report: Callable[[Preparation], Any]
+) -> dict[str, str]:
     from disttrain_runtime.agent.preparation.job import prepare_revision  # Jobs without an update save its imports.
 
-    return prepare_revision(worker, environment, number)
+    return prepare_revision(worker, environment, number, report)
 
 
 def _build_failure(code: ExitCode, failure_class: FailureClass, message: str, output: str) -> Failure:

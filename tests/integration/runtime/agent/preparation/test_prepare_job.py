@@ -18,7 +18,7 @@ from disttrain_contract.agent_protocol import Preparation
 from disttrain_contract.env import CheckpointConfig, PipConfig, RunConfig, SourceConfig, WorkerEnv
 from disttrain_runtime.agent.preparation.errors import PackageError, SourceChangedError, SourceError
 from disttrain_runtime.agent.preparation.files import list_files
-from disttrain_runtime.agent.preparation.job import prepare_job
+from disttrain_runtime.agent.preparation.job import prepare_job, prepare_revision
 from disttrain_runtime.run_record import build_record, list_differences
 from support.harness.local_run import build_environment
 from support.sources import GitRepository, build_archive, build_wheel, store_archive, write_files
@@ -34,14 +34,17 @@ class Volume:
         self.job_dir, self.work, self.mount = folder / "job", folder / "job/work", folder / "mount"
         self.activities: list[Preparation] = []
 
-    def prepare(self, uid: str, resume: str = "IfUnchanged", **run: Any) -> dict[str, str]:
+    def build_worker(self, uid: str, resume: str = "IfUnchanged", **run: Any) -> WorkerEnv:
         worker = WorkerEnv(
             job="job", job_uid=uid, namespace="", pod_name="", pod_uid="", pod_ip="", node_name="", worker_index=0,
             workers=1, operator_url="", checkpoint_mount=str(self.job_dir.parent),
             run=RunConfig(command=("true",), checkpoint=CheckpointConfig(resume=resume), **run),
         )  # fmt: skip
+        return WorkerEnv.from_env(worker.to_env())
+
+    def prepare(self, uid: str, resume: str = "IfUnchanged", *, is_updated: bool = False, **run: Any) -> dict[str, str]:
         environment = build_environment({env.SOURCE_MOUNT: str(self.mount), env.IMAGE: "image", "PIP_NO_INDEX": "1"})
-        return prepare_job(WorkerEnv.from_env(worker.to_env()), environment, self.report)
+        return prepare_job(self.build_worker(uid, resume, **run), environment, self.report, is_updated=is_updated)
 
     def report(self, preparation: Preparation) -> None:
         self.activities.append(preparation)
@@ -278,6 +281,33 @@ def test_package_is_built_from_the_source(volume: Volume) -> None:
     }
     environment = volume.prepare("a", source=volume.upload(files), pip=PipConfig(packages=(".",)))
     assert subprocess.check_output(["project-version"], env=environment, text=True) == "script of project 1\n"
+
+
+def test_update_changes_the_packages(volume: Volume, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    write_files(tmp_path / "wheels", build_wheel("model", "1"))
+    monkeypatch.setenv("PIP_FIND_LINKS", str(tmp_path / "wheels"))
+
+    def update(environment: dict[str, str], number: int, *packages: str) -> dict[str, str]:
+        worker = volume.build_worker("a", pip=PipConfig(packages=packages) if packages else None)
+        return environment | prepare_revision(worker, environment, number, volume.report)
+
+    first = volume.prepare("a", pip=PipConfig(packages=("model",)))
+    write_files(tmp_path / "wheels", build_wheel("model", "2") | build_wheel("table", "1"))
+    with pytest.raises(PackageError, match="No matching distribution found for typo"):
+        update(first, 1, "model", "typo")
+    late = volume.prepare("a", is_updated=True, pip=PipConfig(packages=("model", "typo")))
+    assert late == first, "a pod that is created meanwhile starts with the earlier packages"
+
+    first = update(first, 2, "model", "table")
+    output = subprocess.check_output("model-version; table-version", shell=True, env=first, text=True)
+    assert output == "script of model 1\nscript of table 1\n"
+    assert update(late, 2, "model", "table") == first == update(first, 3, "model", "table")
+    assert len(volume.activities) == 3 and len(list((volume.job_dir / "packages").iterdir())) == 1
+
+    first = update(first, 4, "model==2")
+    assert subprocess.check_output(["model-version"], env=first, text=True) == "script of model 2\n"
+    first = update(first, 5)
+    assert not first[env.PACKAGES_PATH] and shutil.which("model-version", path=first["PATH"]) is None
 
 
 def test_missing_requirements_file(volume: Volume) -> None:

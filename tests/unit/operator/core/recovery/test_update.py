@@ -8,8 +8,8 @@ from typing import Any
 
 import pytest
 
-from disttrain_contract.agent_protocol import AgentState, SourceVersion
-from disttrain_contract.env import RunConfig, SourceConfig
+from disttrain_contract.agent_protocol import VERSION, AgentState, SourceVersion
+from disttrain_contract.env import PipConfig, RunConfig, SourceConfig
 from disttrain_contract.failures import FailureClass
 from disttrain_contract.messages import Finding, Instrumentation, RecoveryMode, Restore
 from disttrain_contract.state_source import StateSource
@@ -128,6 +128,7 @@ def test_held_job_keeps_its_pods_and_then_fails_with_its_error() -> None:
     running = condition(decision, ConditionType.RUNNING)
     assert (job.status.state, running.status, running.reason) == ("WaitingForFix", "False", "WaitingForFix")
     assert TYPO in running.message and "ConfigMap code" in running.message
+    assert to_wire(job.status)["problems"] == "CodeError"
     assignments = list(get_assignments(decision).values())
     assert len(decision.actions) == 2 and all(each.is_held and not each.membership for each in assignments)
     assert decision.requeue_at == later(620)
@@ -154,12 +155,58 @@ def test_update_that_no_operator_has_seen_in_time_still_counts() -> None:
     assert (job.status.state, job.status.hold) == ("Updating", None)
 
 
-def test_suspension_ends_the_hold() -> None:
+@pytest.mark.parametrize("is_fixed", [True, False])
+def test_fix_during_a_suspension_applies_when_the_job_resumes(is_fixed: bool) -> None:
     job = hold()
     job.job = replace(job.job, spec=replace(job.job.spec, suspend=True))
     job.plan(30)
     job.plan(5000)
     assert (job.status.state, job.status.hold) == ("Suspended", None)
+    job.job = replace(job.job, spec=replace(job.job.spec, suspend=False))
+    job.plan(5001)
+    pods = job.pods(has_new_source=is_fixed, has_snapshot=False)
+    decisions = [job.plan(seconds, *pods) for seconds in (5002, 5003)]
+    numbers = {each.revision and each.revision.number for plan in decisions for each in list_memberships(plan)}
+    assert numbers == {1 if is_fixed else None} and job.status.recoveries == 1
+    for seconds in (5004, 5005):  # The job no longer waits, so it keeps its code.
+        job.plan(seconds, *job.pods(AgentState.RUNNING, has_new_source=seconds == 5005))
+    assert job.status.revision.number == is_fixed
+
+
+def parse_code(**spec: Any) -> CodeSpec:
+    raw = api_objects.job(**spec)
+    return parse_job(raw | {"metadata": {"name": "mnist", "namespace": "team", "uid": "uid"}}).code
+
+
+def test_other_packages_update_a_held_job_in_its_pods() -> None:
+    job = hold(code=parse_code())
+    pip = PipConfig(packages=("tabulate",))
+    job.job = replace(job.job, code=parse_code(pip={"packages": ["tabulate"]}), run=replace(job.job.run, pip=pip))
+    job.plan(30, *job.pods())
+    assert [each.revision.pip for each in list_memberships(job.plan(31, *job.pods()))] == [pip, pip]
+    assert (job.status.recoveries, job.status.replacing) == (1, ())
+    assert not list_memberships(job.plan(32, *job.pods(version=VERSION - 1))), "an older agent would ignore them"
+
+
+def test_status_of_the_previous_release_causes_no_update() -> None:
+    job = UpdatedJob(parse_code(pip={"packages": ["peft"]}))
+    revision = job.status.revision
+    job.job = replace(job.job, status=replace(job.status, revision=replace(revision, program_digest="")))
+    job.plan(20, *job.pods(AgentState.RUNNING))
+    assert job.status.revision == revision
+
+
+@pytest.mark.parametrize(
+    ("edit", "digest", "is_reported"),
+    [({"revision": "2"}, "old", True), ({"revision": "2"}, "new", False), ({"args": ["-v"]}, "old", False)],
+)
+def test_new_revision_with_the_old_files_is_reported(edit: Any, digest: str, is_reported: bool) -> None:
+    job = UpdatedJob(parse_code())
+    job.job = replace(job.job, code=parse_code(**edit))
+    job.plan(20, *job.pods())
+    for seconds in (21, 22):
+        job.plan(seconds, *job.pods(AgentState.RUNNING, revision=1, source=SourceVersion(digest=digest)))
+    assert [each.reason for each in job.events].count("SourceUnchanged") == is_reported
 
 
 def test_pod_that_is_lost_during_the_hold_is_replaced_without_a_failure() -> None:
@@ -294,8 +341,7 @@ def test_failed_update_message_has_the_command_to_continue() -> None:
 )
 def test_new_revision_needs_new_pods_for_variables_from_a_config_map(variables: Any, needs_pods: bool) -> None:
     def hash_pods(**spec: Any) -> str:
-        raw = api_objects.job(**variables, **spec)
-        return parse_job(raw | {"metadata": {"name": "mnist", "namespace": "team", "uid": "uid"}}).code.pod_digest
+        return parse_code(**variables, **spec).pod_digest
 
     assert (hash_pods(revision="2") != hash_pods()) == needs_pods
     assert hash_pods(args=["-v"]) == hash_pods()

@@ -5,14 +5,13 @@ from __future__ import annotations
 import asyncio
 from dataclasses import replace
 from pathlib import Path
-from typing import Any
 from unittest.mock import Mock
 
 import pytest
 
 from disttrain_contract import env
 from disttrain_contract.agent_protocol import Revision
-from disttrain_contract.env import CheckpointConfig, PipConfig, RunConfig, SourceConfig, WorkerEnv
+from disttrain_contract.env import CheckpointConfig, RunConfig, SourceConfig, WorkerEnv
 from disttrain_contract.failures import FailureClass
 from disttrain_runtime.agent.preparation import update, work_copy
 from disttrain_runtime.agent.preparation.job import prepare_job
@@ -37,10 +36,6 @@ class FakePod:
             node_name="node", worker_index=0, workers=2, operator_url="", checkpoint_mount=str(root), run=run,
         )  # fmt: skip
         self.code = Code(worker, prepare_job(worker, {env.SOURCE_MOUNT: str(self._mount)}, lambda _: None))
-        self.restart()
-
-    def restart(self, **run: Any) -> None:
-        self.code = replace(self.code, worker=replace(self.code.worker, run=replace(self.code.worker.run, **run)))
         self.updater = CodeUpdater(self.code, self._mount / "revision", self._use, lambda: None)
 
     def _use(self, code: Code) -> None:
@@ -115,16 +110,12 @@ def test_next_pod_completes_an_interrupted_update(tmp_path: Path, monkeypatch: p
     assert read_work(tmp_path) == {"train.py": "new", "model.pt": "saved"}
 
 
-@pytest.mark.parametrize(
-    ("files", "kind"), [({}, FailureClass.SOURCE), ({"train.py": "new", "needs.txt": "peft"}, FailureClass.PACKAGES)]
-)
-def test_refused_update_changes_nothing(tmp_path: Path, files: dict[str, str], kind: FailureClass) -> None:
-    old = {"train.py": "old", "needs.txt": "torch"}
+def test_refused_update_changes_nothing(tmp_path: Path) -> None:
+    old = {"train.py": "old"}
     pod = FakePod(tmp_path, "first", old)
-    pod.restart(pip=PipConfig(requirements_file="needs.txt"))
-    pod.refresh(files, 1)
+    pod.refresh({}, 1)
     asyncio.run(pod.update(1))
-    assert (pod.updater.failure.failure_class, pod.updater.number, read_work(tmp_path)) == (kind, 0, old)
+    assert (pod.updater.failure.failure_class, pod.updater.number, read_work(tmp_path)) == (FailureClass.SOURCE, 0, old)
     pod.refresh(old | {"train.py": "new"}, 2)
     asyncio.run(pod.update(2))
     assert (pod.updater.failure, read_work(tmp_path)["train.py"]) == (None, "new")
@@ -143,3 +134,8 @@ def test_changed_config_map_is_reported_until_it_is_used(tmp_path: Path) -> None
         return seen
 
     assert asyncio.run(run()) == [False, False, True, False]
+
+
+def test_new_pod_reports_a_changed_config_map_at_once(tmp_path: Path) -> None:
+    assert not FakePod(tmp_path, "first", {"train.py": "old"}).updater.has_new_source
+    assert FakePod(tmp_path, "resumed", {"train.py": "new"}).updater.has_new_source
