@@ -69,6 +69,9 @@ def flush_at_restart(writer: Any) -> None:
 
 def flush_writers() -> None:
     """Write the data that logs and trackers still hold, because a restart runs no exit handlers."""
-    for writer in (*_writers, *logging.getLogger().handlers, sys.stdout, sys.stderr):
+    loggers = list(logging.root.manager.loggerDict.values())
+    handlers = (handler for each in loggers for handler in getattr(each, "handlers", ()))
+    buffering = [handler for handler in handlers if getattr(handler, "flushOnClose", False)]  # As `MemoryHandler` has.
+    for writer in (*_writers, *buffering, *logging.root.handlers, sys.stdout, sys.stderr):
         with suppress(Exception):
             writer.flush()

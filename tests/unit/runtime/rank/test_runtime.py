@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import logging
 import signal
 import sys
+from logging.handlers import BufferingHandler, MemoryHandler
 
 import pytest
 
@@ -12,6 +14,7 @@ pytest.importorskip("torch")
 from disttrain_contract.env import RunConfig
 from disttrain_runtime.config import JobIdentity, RankInfo, WorkerConfig
 from disttrain_runtime.errors import PeerGoneError, TaskError
+from disttrain_runtime.rank.exit_state import flush_writers
 from disttrain_runtime.rank.heartbeat import Heartbeat
 from disttrain_runtime.rank.runtime import LOST_PEER_MESSAGE, RankRuntime
 
@@ -89,3 +92,12 @@ def test_dying_loader_does_not_interrupt_report(monkeypatch):
     signal.signal(signal.SIGCHLD, raise_like_torch)
     runtime.report_failure(ValueError("own"))
     assert messages == ["ValueError: own"]
+
+
+@pytest.mark.parametrize("is_written_at_exit", [True, False])
+def test_rows_in_the_memory_handler_of_any_logger_are_flushed(monkeypatch, is_written_at_exit):
+    logger, target = logging.getLogger("script.metrics"), BufferingHandler(9)
+    monkeypatch.setattr(logger, "handlers", [MemoryHandler(9, target=target, flushOnClose=is_written_at_exit)])
+    logger.warning("a row")
+    flush_writers()
+    assert len(target.buffer) == is_written_at_exit
