@@ -209,6 +209,8 @@ class CurveBuilder:
         self._incarnation = self._call = 0
         self.last_calls: dict[int, int] = {}
         """The call in which each incarnation of the latest job was last seen."""
+        self.has_replaced_job = False
+        """Whether the latest job has started over where an earlier one had trained."""
 
     def add(self, records: Iterable[HistoryRecord]) -> None:
         """Add records, except the records from a pod that was still running after it had been replaced."""
@@ -226,7 +228,9 @@ class CurveBuilder:
         self._incarnation = 0
         self._call = 0
         self.last_calls = {}
-        if first.kind is not RecordKind.RESTORE or first.step == 0:  # It does not continue the earlier job.
+        starts_over = first.kind is not RecordKind.RESTORE or first.step == 0
+        self.has_replaced_job = starts_over and bool(self._calls)
+        if starts_over:
             self._calls = {}
 
     def get_curves(self, job_uid: str | None = None) -> list[Curves]:

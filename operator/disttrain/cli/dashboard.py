@@ -16,20 +16,25 @@ if TYPE_CHECKING:
     from disttrain.dashboard.server import Dashboard, DashboardServer, Source
     from disttrain.sdk.cluster import ClusterClient
 
+DEFAULT_PORT = 8723
+"""With the same port, the address of a run stays valid after a restart."""
+
 Target = Annotated[
     str | None,
     typer.Argument(
-        metavar="[JOB]", help="Open the page of this job, or of the local run in this directory.", show_default=False
+        metavar="[JOB]",
+        help="Open the page of this job, or of the local run with this name or directory.",
+        show_default=False,
     ),
 ]
 Port = Annotated[
-    int,
+    int | None,
     typer.Option(
         "--port",
         metavar="PORT",
         min=0,
         max=65535,
-        help="Port on 127.0.0.1. Defaults to a free one.",
+        help=f"Port on 127.0.0.1. Defaults to {DEFAULT_PORT}, or to a free one if that is in use.",
         show_default=False,
     ),
 ]
@@ -49,7 +54,7 @@ OutputDirs = Annotated[
 
 def dashboard(
     target: Target = None,
-    port: Port = 0,
+    port: Port = None,
     browser: Browser = True,
     local: Local = False,
     output_dirs: OutputDirs = None,
@@ -66,13 +71,14 @@ def dashboard(
     from disttrain.dashboard.cluster import ClusterSource
     from disttrain.dashboard.local import LocalSource, get_run_id
     from disttrain.dashboard.server import Dashboard
-    from disttrain.local.directory import DEFAULT_PARENT, has_job
+    from disttrain.local.directory import DEFAULT_PARENT
     from disttrain.sdk.errors import BadInput
 
-    run = next((path for path in (Path(target), DEFAULT_PARENT / target) if has_job(path)), None) if target else None
+    names_cluster = bool(kubeconfig or context or namespace or all_namespaces)
+    run = _find_run(target, by_job_name=not names_cluster) if target else None
     if target and run is None and (local or os.sep in target):
         raise BadInput(f"{target} is not the output directory of a local run", hint="omit it to see all runs")
-    needs_cluster = bool((target and run is None) or kubeconfig or context or namespace or all_namespaces)
+    needs_cluster = names_cluster or bool(target and run is None)
     if local and needs_cluster:
         raise BadInput("--local cannot be combined with options that select a cluster or a namespace")
     client = None if local else _connect(kubeconfig, context, namespace, is_required=needs_cluster)
@@ -97,6 +103,20 @@ def dashboard(
     return CliExitCode.SUCCEEDED
 
 
+def _find_run(target: str, *, by_job_name: bool) -> Path | None:
+    """Return the directory that `target` names, or the latest local run of that name."""
+    from disttrain.local.directory import DEFAULT_PARENT, find_default_directory, has_job
+    from disttrain.sdk.errors import BadInput
+
+    if found := next((path for path in (Path(target), DEFAULT_PARENT / target) if has_job(path)), None):
+        return found
+    if by_job_name:
+        with suppress(BadInput):
+            found = find_default_directory(target)
+            session.note(f"this is the local run in {found}; for a job of that name on the cluster, add -n NAMESPACE")
+    return found
+
+
 def _connect(
     kubeconfig: str | None, context: str | None, namespace: str | None, *, is_required: bool
 ) -> ClusterClient | None:
@@ -115,11 +135,14 @@ def _describe_scope(client: ClusterClient, all_namespaces: bool) -> str:
     return "all namespaces" if all_namespaces else f"namespace {client.namespace}"
 
 
-def _listen(dashboard: Dashboard, port: int) -> DashboardServer:
+def _listen(dashboard: Dashboard, port: int | None) -> DashboardServer:
     from disttrain.dashboard.server import DashboardServer
     from disttrain.sdk.errors import BadInput
 
+    if port is None:
+        with suppress(OSError):
+            return DashboardServer(dashboard, DEFAULT_PORT)
     try:
-        return DashboardServer(dashboard, port)
+        return DashboardServer(dashboard, port or 0)
     except OSError as error:
         raise BadInput(f"cannot listen on port {port}: {error.strerror}", hint="choose another --port") from error

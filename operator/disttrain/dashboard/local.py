@@ -14,7 +14,7 @@ from disttrain.dashboard.logs import LogQuery, read_stored_log
 from disttrain.dashboard.views import JobEntry, Json
 from disttrain.local import directory
 from disttrain.local.inspection import measure_usage
-from disttrain.sdk.errors import NotFound
+from disttrain.sdk.errors import BadInput, NotFound
 from disttrain.sdk.job import Job, Worker
 from disttrain_contract.usage import WorkerUsage
 
@@ -59,9 +59,11 @@ class LocalSource:
 
     def list_jobs(self) -> list[JobEntry]:
         entries = []
-        for job_id in (found := self._find_directories()):
-            with suppress(NotFound):
-                entries.append(_read_entry(job_id, found[job_id]))
+        for job_id, path in self._find_directories().items():
+            try:
+                entries.append(_read_entry(job_id, path))
+            except BadInput:
+                entries.append(_build_placeholder(job_id, path))
         return entries
 
     def get_job(self, job_id: str) -> tuple[JobEntry, Sequence[Worker]]:
@@ -82,11 +84,12 @@ class LocalSource:
 
     def _find_directories(self) -> dict[str, Path]:
         candidates = (path for root in self._roots for path in (root, *root.glob("*")))
-        return {get_run_id(path): path for path in candidates if directory.has_job(path)}
+        # A run deletes the job of the earlier one before it writes its own.
+        return {get_run_id(path): path for path in candidates if directory.has_job(path) or directory.is_in_use(path)}
 
     def _get_directory(self, job_id: str) -> Path:
         if (path := self._find_directories().get(job_id)) is None:
-            raise NotFound("the run's output directory no longer contains a run", status=404)
+            raise NotFound("there is no such run. Its directory was moved or deleted", status=404)
         return path
 
 
@@ -99,13 +102,26 @@ def _read_entry(job_id: str, path: Path) -> JobEntry:
         if not job.uid:
             raise ValueError("the job has no UID")
     except (OSError, ValueError, LookupError, AttributeError) as error:
-        raise NotFound(f"cannot read the run in {path}: {error}", status=404) from error
-    location = path.relative_to(Path.cwd()) if path.parent.is_relative_to(Path.cwd()) else path
+        if not directory.has_job(path):
+            raise BadInput(f"the run in {path} is starting") from error
+        hint = "its checkpoints are not affected, and the next run in that directory writes the file again"
+        raise BadInput(f"{path / directory.STATE / directory.JOB_FILE} is damaged: {error}", hint=hint) from error
     return JobEntry(
         id=job_id,
         job=job,
-        location=str(location),
+        location=_format_location(path),
         is_local=True,
         is_abandoned=not (is_in_use or has_stopped),
         exited_at=None if is_in_use else written,
     )
+
+
+def _build_placeholder(job_id: str, path: Path) -> JobEntry:
+    """Return the row of a run whose job cannot be read. Its page says why."""
+    state = "Unreadable" if directory.has_job(path) else "Starting"
+    job = Job({"metadata": {"name": path.name}, "status": {"state": state}})
+    return JobEntry(id=job_id, job=job, location=_format_location(path), is_local=True)
+
+
+def _format_location(path: Path) -> str:
+    return str(path.relative_to(Path.cwd()) if path.parent.is_relative_to(Path.cwd()) else path)

@@ -16,6 +16,7 @@ from disttrain.dashboard.text import clean_json
 from disttrain.sdk.job import Job, Worker
 from disttrain_api.status import Condition, format_result_problems
 from disttrain_contract import names
+from disttrain_contract.failures import FailureClass
 from disttrain_contract.history import CurveBuilder
 from disttrain_operator.core.conditions import is_problem
 from disttrain_operator.core.reporting.goodput import switch_bucket
@@ -62,6 +63,8 @@ def summarize_job(entry: JobEntry, now: datetime) -> Json:
     job = entry.job
     status = entry.job.raw.get("status") or {}
     ledger = switch_bucket(status_manifest.from_wire(status).goodput, None, entry.exited_at or now)
+    reasons = _list_reasons(job)
+    is_not_finite = any(reason.startswith(FailureClass.NON_FINITE) for reason in reasons)
     return {
         "id": entry.id,
         "uid": job.uid,
@@ -69,6 +72,9 @@ def summarize_job(entry: JobEntry, now: datetime) -> Json:
         "location": entry.location,
         "state": "Interrupted" if entry.is_abandoned else job.state,
         "problems": format_result_problems(job.status.problems),
+        "reasons": reasons,
+        # The status cannot hold NaN or infinity.
+        "loss": (status.get("progress") or {}).get("loss", "not finite" if is_not_finite else None),
         "created": _to_seconds(job.created),
         "now": now.timestamp(),
         "progress": clean_json(status.get("progress")),
@@ -80,12 +86,22 @@ def summarize_job(entry: JobEntry, now: datetime) -> Json:
     }
 
 
+def _list_reasons(job: Job) -> list[str]:
+    """Return the reasons of a job's warnings and of its failure, by which the list can be filtered."""
+    reasons = [warning.reason for warning in job.status.warnings or ()]
+    if job.failed:
+        last = job.status.recovery.last if job.status.recovery is not None else None
+        reasons += [condition.reason for condition in job.status.conditions or () if condition.type == "Failed"]
+        reasons += [last.failure_class] if last is not None else []
+    return reasons
+
+
 def describe_job(entry: JobEntry, workers: Sequence[Worker], now: datetime) -> Json:
     """Return everything on a job's page except its curves and logs."""
     job = entry.job
     status = entry.job.raw.get("status") or {}
     program = [job.spec["entrypoint"]] if job.spec.get("entrypoint") else job.spec.get("command") or ()
-    failures = _list_failures(status)
+    failures = [each | {"logRank": _find_log_rank(job, each)} for each in _list_failures(status)]
     # The failure that ends a job is not followed by a recovery.
     recovered = sum(failure.get("incarnation", 0) < status.get("incarnation", 0) for failure in failures)
     summary = summarize_job(entry, now)
@@ -99,6 +115,7 @@ def describe_job(entry: JobEntry, workers: Sequence[Worker], now: datetime) -> J
         "isWriting": is_writing(entry, workers),
         "notices": clean_json(_list_notices(entry)),
         "checkpoint": (status.get("checkpoint") or {}).get("lastCommitted"),
+        "storedSnapshotStep": (status.get("checkpoint") or {}).get("storedSnapshotStep"),
         "timeline": _build_timeline(status, entry.exited_at or now),
         "failures": clean_json(failures),
         "tolerances": clean_json((status.get("recovery") or {}).get("tolerances") or []),
@@ -112,6 +129,14 @@ def _list_failures(status: Json) -> list[Json]:
     recovery = status.get("recovery") or {}
     failures = [*(recovery.get("history") or ()), *([recovery["last"]] if recovery.get("last") else ())]
     return [failure | {"failedAt": _to_seconds(parse_time(failure.get("failedAt")))} for failure in failures]
+
+
+def _find_log_rank(job: Job, failure: Json) -> int:
+    """Return the rank that has failed, or else the first rank of the pod that has."""
+    if failure.get("rank") is not None:
+        return int(failure["rank"])
+    pods = [names.pod_name(job.name, index) for index in job.members]
+    return pods.index(failure["pod"]) * job.processes if failure.get("pod") in pods else 0
 
 
 def _build_timeline(status: Json, now: datetime) -> list[Json]:
@@ -204,7 +229,7 @@ def describe_history(builder: CurveBuilder, job_uid: str) -> Json:
         }
         for curves in builder.get_curves(job_uid)
     ]
-    return {"calls": calls}
+    return {"calls": calls} | ({"hasReplacedJob": True} if builder.has_replaced_job else {})
 
 
 def _describe_series(series: Mapping[str, Sequence[tuple[int, float | str]]]) -> Json:

@@ -16,6 +16,9 @@ from disttrain_contract.sizes import format_size
 
 MAX_BYTES = 8 * 2**20
 """Kubernetes stores objects of up to 1.5 MiB, and a file may have several."""
+MAX_REQUIREMENT_CHARACTERS = 100_000
+MAX_BLANKS = 200
+"""The limits on a requirement, with its hashes. pip's pattern for comments takes quadratic time on a run of blanks."""
 ENCODING_HINT = "save it as UTF-8"
 STANDARD_INPUT = "-"
 
@@ -61,9 +64,9 @@ def read_requirements(path: Path) -> list[str]:
     """Return the lines of a requirements file as pip reads them: joined, and without comments and empty lines.
 
     Raises:
-        BadInput: The file cannot be read or decoded.
+        BadInput: The file cannot be read or decoded, or has a line that is too long.
     """
-    from pip_requirements_parser import TextLine, auto_decode, preprocess
+    from pip_requirements_parser import TextLine, auto_decode, join_lines, preprocess
 
     data = read_bytes(path)
     try:
@@ -73,6 +76,13 @@ def read_requirements(path: Path) -> list[str]:
     except (LookupError, ValueError) as error:
         raise BadInput(f"{path} declares an encoding that cannot be used", hint=ENCODING_HINT) from error
     _refuse_null(path, text)
+    for number, line in join_lines(enumerate(text.splitlines(), 1)):
+        if len(line) > MAX_REQUIREMENT_CHARACTERS or re.search(rf"\s{{{MAX_BLANKS + 1}}}", line):
+            raise BadInput(
+                f"line {number} of {path} has more than {MAX_REQUIREMENT_CHARACTERS:,} characters, or more than "
+                f"{MAX_BLANKS} blanks in a row",
+                hint="shorten it",
+            )
     return [line.line for line in preprocess(text) if isinstance(line, TextLine)]
 
 

@@ -106,6 +106,8 @@ def test_page_falls_back_to_the_status_without_the_volume(pods: VolumePods, tmp_
         expect(page.locator(".heading .pill")).to_have_text("Deleted")
         expect(page.locator(".notice", has_text="This job was deleted")).to_have_count(1)
         expect(page.locator("main")).not_to_contain_text("not found")
+        page.reload()
+        expect(page.locator(".notice")).to_contain_text("This job was deleted")
 
 
 def test_pod_log_can_be_searched_beyond_its_end(pods: VolumePods, tmp_path: Path) -> None:

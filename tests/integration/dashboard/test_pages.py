@@ -263,3 +263,89 @@ def test_page_shows_when_it_is_out_of_date(page, server, run, monkeypatch):
     expect(page.locator(".notice.error")).to_contain_text("This page is out of date")
     resumed.set()
     expect(page.locator(".notice.error")).to_have_count(0)
+
+
+LOST_POD = {"incarnation": 1, "class": "PodLost", "cause": "deleted", "failedAt": CREATED}
+SCROLL_TO_END = "log => log.scrollHeight - log.scrollTop - log.clientHeight"
+
+
+def test_run_that_replaces_another_says_so(page, run):
+    earlier = HistoryWriter(PurePosixPath(run.path), "earlier")
+    earlier.record(Progress(step=5, loss=1.0), 1)
+    earlier.drain(10)
+    run.record(*list_losses([1, 2]))
+    run.write(RUNNING)
+    run.open()
+    expect(page.locator(".notice.info")).to_contain_text("has replaced an earlier one")
+
+
+def test_run_that_starts_again_is_damaged_or_has_moved_is_not_called_deleted(page, run):
+    run.print("start-0001/rank-0.log", ["the last line"])
+    run.write(RUNNING)
+    run.open()
+    expect(page.locator(".log")).to_have_text("the last line")
+    file, message = run.path / ".disttrain/job.json", page.locator("main > div > .notice").first
+    file.unlink()
+    expect(message).to_contain_text("is starting")
+    file.write_text("{")
+    expect(message).to_contain_text("job.json is damaged")
+    run.path.rename(run.path.with_name(f"{run.path.name}-moved"))
+    expect(message).to_contain_text("was moved or deleted")
+    page.get_by_label("Search the log").fill("anything")
+    expect(page.locator(".notice", has_text="the log that was read last")).to_be_visible()
+    expect(page.locator(".log")).to_have_text("the last line")
+
+
+def test_lost_pod_has_its_own_log_and_its_badge_keeps_the_focus(page, run):
+    run.print("start-0001/rank-0.log", ["of the peer"])
+    run.print("start-0001/rank-1.log", ["of the lost pod"])
+    goodput = {"current": "productive", "since": CREATED, "timeline": [{"category": "productive", "start": CREATED}]}
+    run.write(
+        RUNNING, incarnation=2, goodput=goodput, recovery={"count": 1, "last": LOST_POD | {"pod": f"{run.path.name}-1"}}
+    )
+    run.open()
+    page.locator(".timeline .badge").focus()
+    page.evaluate("() => { window.firstBadge = document.activeElement }")
+    page.wait_for_function("() => !firstBadge.isConnected")
+    page.keyboard.press("Enter")
+    page.locator("details[open]").get_by_role("button", name="Show the log").click()
+    expect(page.locator(".log")).to_have_text("of the lost pod")
+
+
+def test_reader_stays_at_a_line_of_the_log(page, run):
+    run.print("start-0001/rank-0.log", [f"line {number}." for number in range(1500)])
+    run.print("start-0002/rank-0.log", ["the second start"])
+    run.write(RUNNING)
+    run.open()
+    log = page.locator(".log")
+    expect(log).to_contain_text("line 1499.")
+    log.evaluate("log => { log.scrollTop = 0 }")
+    distance = log.evaluate(SCROLL_TO_END)
+    run.write(RUNNING, incarnation=2)
+    expect(page.get_by_label("Log source")).to_contain_text("Start 2")
+    expect(page.get_by_label("Log source")).to_have_value("1")
+    page.get_by_role("button", name="Show earlier lines").click()
+    expect(log).to_contain_text("line 0.")
+    assert log.evaluate(SCROLL_TO_END) == pytest.approx(distance, abs=2)
+
+
+def test_run_that_has_failed_of_nan(page, server, run):
+    run.record(*list_losses([1, 2, 3], lambda step: (1, 1e20, 4e35)[step - 1]))
+    failure = LOST_POD | {"class": "NonFinite"}
+    recovered = failure | {"source": "memory", "recoverSeconds": 11}
+    recovery = {"count": 1, "history": [recovered], "last": failure | {"incarnation": 2}}
+    run.write(FAILED, incarnation=2, progress={"step": 4}, recovery=recovery, checkpoint={"storedSnapshotStep": 3})
+    page.evaluate(_RECORD_TICKS)
+    run.open()
+    page.wait_for_function("() => ticks.has('4e+35')")
+    expect(page.locator(".outcome.warning")).to_contain_text("the job has failed since")
+    expect(get_figure(page, "Checkpoint")).to_have_text("step 3")
+    page.set_viewport_size({"width": 390, "height": 900})
+    page.goto(f"{server.origin}/#/")
+    page.get_by_label("Filter").fill("NonFinite")
+    row = page.locator("tr", has_text=run.path.name)
+    expect(row).to_contain_text("not finite")
+    edge = page.locator(".scroll").evaluate("table => table.getBoundingClientRect().right")
+    assert row.locator("td").nth(1).evaluate("cell => cell.getBoundingClientRect().right") <= edge
+    page.get_by_label("Filter").clear()
+    page.set_viewport_size({"width": 1280, "height": 900})

@@ -24,6 +24,7 @@ def read(directory, source="1", **query):
     ("line", "shown"),
     [
         ("\x1b[31mred\x1b[0m", "red"),
+        ("plain\x1b(B\x1b[m \x1b7saved\x1b8", "plain saved"),
         ("10%\r100%\r", "100%"),
         ("epoch  10%\b\b\b\b 50%\b\b\b\b100%", "epoch 100%"),
         ("\b\bab\b", "ab"),

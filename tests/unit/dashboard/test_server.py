@@ -20,6 +20,8 @@ from typing import Any
 
 import pytest
 
+from dev.ports import allocate_ports
+from disttrain.cli import dashboard as dashboard_command
 from disttrain.dashboard.browser import open_in_browser
 from disttrain.dashboard.local import LocalSource, get_run_id
 from disttrain.dashboard.server import MAX_PENDING, Dashboard, DashboardServer
@@ -124,7 +126,7 @@ def test_run_without_processes_is_interrupted(server: DashboardServer, run: Outp
     (run.path.parent / "damaged/.disttrain").mkdir(parents=True)
     (run.path.parent / "damaged/.disttrain/job.json").write_text("[1]")
     fcntl.flock(run.lock, fcntl.LOCK_UN)
-    assert [job["state"] for job in get(server, "jobs", run)["jobs"]] == ["Interrupted"]
+    assert {job["state"] for job in get(server, "jobs", run)["jobs"]} == {"Interrupted", "Unreadable"}
     assert get(server, "job", run)["hasEnded"]
 
 
@@ -175,3 +177,21 @@ def test_idle_connections_are_limited(server: DashboardServer, monkeypatch: pyte
         assert idle[0].recv(1) == b""
         monkeypatch.setattr("disttrain.dashboard.server.REQUEST_SECONDS", 0)
         assert idle[-1].recv(1) == b""
+
+
+def test_default_port_stays_the_same_unless_it_is_in_use(server: DashboardServer, monkeypatch) -> None:
+    monkeypatch.setattr(dashboard_command, "DEFAULT_PORT", port := allocate_ports(1)[0])
+    with (
+        dashboard_command._listen(server.dashboard, None) as first,
+        dashboard_command._listen(server.dashboard, None) as second,
+    ):
+        assert first.server_address[1] == port != second.server_address[1]
+
+
+def test_name_selects_the_latest_local_run(tmp_path, monkeypatch, capfd) -> None:
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(DashboardServer, "serve_forever", lambda _: None)
+    for time in ("100000", "110000"):
+        (latest := tmp_path / f"disttrain-runs/train-20300101-{time}").joinpath(".disttrain").mkdir(parents=True)
+    result = run_cli(["dashboard", "train", "--local", "--no-browser", "--port", "0"], capfd)
+    assert f"/#/local/{get_run_id(latest)}?" in result.out

@@ -14,7 +14,7 @@ from disttrain.sdk.errors import BadInput, from_status
 from disttrain.sdk.field_errors import describe_pattern
 from disttrain.sdk.run.options import JobOptions
 from disttrain.sdk.run.packages import add_packages
-from disttrain.sdk.user_files import MAX_BYTES, read_bytes
+from disttrain.sdk.user_files import MAX_BYTES, read_bytes, read_requirements
 from disttrain_api.crd import crd, runtime_crd
 from support.api_objects import job
 
@@ -172,3 +172,12 @@ def test_pasted_text_gets_hint(text, cause):
     with pytest.raises(BadInput) as refused:
         load(text)
     assert cause in refused.value.hint
+
+
+@pytest.mark.parametrize(
+    "filler", [" " * 50_000, (" " * 100 + "\\\n") * 500, "x" * 200_000], ids=["blanks", "joined", "long"]
+)
+def test_huge_requirement_is_refused(tmp_path: Path, filler: str) -> None:
+    (file := tmp_path / "requirements.txt").write_text(f"rich\npeft{filler}>=1\n")
+    with pytest.raises(BadInput, match=r"line 2 of .* has more than"):
+        read_requirements(file)

@@ -1,11 +1,12 @@
 // One curve over the steps, drawn by uPlot. Failures and checkpoints are elements on top of its canvas.
 
-import { el } from "./dom.js";
+import { el, replaceChildren } from "./dom.js";
 import { createMarkers } from "./failures.js";
 import { formatBytes, formatCount, formatInteger, formatNumber, formatTime } from "./format.js";
 
 const MIN_MARKER_PIXELS = 10;
 const DIGIT_PIXELS = 7;
+const MAX_PLOTTED_EXPONENT = 12;
 const WHOLE_STEPS = Array.from({ length: 12 }, (_, power) => [1, 2, 5].map((digit) => digit * 10 ** power)).flat();
 
 function getColor(name) {
@@ -32,6 +33,7 @@ export class Chart {
   #data = [[], []];
   #context = { failures: [], checkpoints: [], range: [0, 1] };
   #isLogarithmic = false;
+  #unit = 1;
   #options;
   #observer = new ResizeObserver(() => this.#plot?.setSize(this.#measure()));
 
@@ -65,6 +67,10 @@ export class Chart {
     this.#note.textContent = hidden ? `A log scale cannot show the ${formatCount(hidden, "point")} at or below zero.` : "";
     // The exponents go on a linear scale, because uPlot's logarithmic one takes many seconds for very small values.
     if (this.#isLogarithmic) values = values.map((value) => (value > 0 ? Math.log10(value) : null));
+    // uPlot finds no ticks for huge values, so those are plotted in a larger unit.
+    const exponent = Math.floor(Math.log10(values.reduce((largest, value) => Math.max(largest, Math.abs(value)), 1)));
+    this.#unit = exponent > MAX_PLOTTED_EXPONENT ? 10 ** exponent : 1;
+    values = values.map((value) => value && value / this.#unit);
     this.#plot ??= new uPlot(this.#configure(), [data[0], values], this.#area);
     this.#plot.setData([data[0], values]);
     this.#area.ariaLabel = `${data[0].length} points from step ${data[0][0]} to step ${data[0].at(-1)}`;
@@ -130,7 +136,9 @@ export class Chart {
           size: (_, labels) => Math.max(54, ...(labels ?? []).map((label) => 16 + DIGIT_PIXELS * label.length)),
           space: isMain ? 40 : 24,
           grid: { stroke: () => getColor("grid"), width: 1 },
-          values: formatTicks((tick) => (this.#isLogarithmic ? formatNumber(10 ** tick, 3) : formatNumber(tick))),
+          values: formatTicks((tick) =>
+            this.#isLogarithmic ? formatNumber(10 ** tick, 3) : formatNumber(tick * this.#unit),
+          ),
         },
       ],
       series: [
@@ -186,6 +194,6 @@ export class Chart {
       const title = `Checkpoint of step ${formatInteger(checkpoint.step)}${size}, ${formatTime(checkpoint.time)}`;
       markers.push(el("div.checkpoint-marker", { title, style: { left: `${previous}px` } }));
     }
-    this.#markers.replaceChildren(...markers);
+    replaceChildren(this.#markers, markers);
   }
 }

@@ -25,7 +25,15 @@ export function render(element, data, build) {
   const key = JSON.stringify(data);
   if (rendered.get(element) === key) return;
   rendered.set(element, key);
-  element.replaceChildren(...compact([build(data)]));
+  replaceChildren(element, compact([build(data)]));
+}
+
+/** Replace an element's children. If one has the focus, that moves to its successor with the same label. */
+export function replaceChildren(element, children) {
+  const label = element.contains(document.activeElement) ? document.activeElement.ariaLabel : null;
+  element.replaceChildren(...children);
+  if (!label) return;
+  [...element.querySelectorAll("[aria-label]")].find((each) => each.ariaLabel === label)?.focus({ preventScroll: true });
 }
 
 /** Like `render`, but change the elements in place, which keeps their scroll position. They must have no handlers. */

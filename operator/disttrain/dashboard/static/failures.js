@@ -62,6 +62,7 @@ function describeOutcome(failure, job) {
   const seconds = formatDuration(failure.recoverSeconds);
   if (!source) return { tone: "warning", text: `Restarted in ${seconds}; the step at which it resumed is unknown` };
   const text = `Recovered in ${seconds}${source}${lost}`;
+  if (job.state === "Failed") return { tone: "warning", text: `${text}; the job has failed since` };
   if (job.recoveryExact !== "False") return { tone: "good", text };
   // The checks describe the job, and do not say in which recovery it has lost state.
   return { tone: "warning", text: `${text}; ${job.recoveries > 1 ? "this or another recovery was " : ""}not exact` };

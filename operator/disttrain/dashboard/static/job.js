@@ -20,17 +20,23 @@ import { buildTimeline } from "./timeline.js";
 const STATUS_MILLISECONDS = 1000;
 const FILES_MILLISECONDS = 2000;
 const USAGE_MILLISECONDS = 10000; // Each request starts a process in every pod.
+const GONE = { cluster: "This job was deleted.", local: "The directory of this run was moved or deleted." };
+const REPLACED = {
+  level: "info",
+  message: "This run has replaced an earlier one in the same directory, whose log is under “Earlier runs”.",
+};
 
 export function showJob(main, source, id, signal) {
   const request = (view, query = {}) => get(`${source}/${view}`, { id, ...query }, signal);
   const [errors, heading, notices] = [el("div"), el("div.heading"), el("div.stack")];
   const [stats, timeline, workers] = [el("dl.stats"), el("div"), el("div")];
-  const stepTimes = el("div");
+  const [stepTimes, replacement] = [el("div"), el("div")];
   const logs = new LogPanel(request, source === "cluster");
   const failures = new FailureList((failure) => logs.showFailure(failure));
   const curves = new CurvePanel((failure) => failures.reveal(failure), signal);
   const content = [
     heading,
+    replacement,
     notices,
     stats,
     curves.element,
@@ -51,8 +57,11 @@ export function showJob(main, source, id, signal) {
 
   function showError(error) {
     isDeleted = error.status === 404 && shown !== null;
-    if (!isDeleted) return render(errors, toNotice(error), notice);
-    const message = "This job was deleted. The page shows what was last known of it.";
+    if (!isDeleted) {
+      const missing = { level: "error", message: "This job was deleted, or the address is wrong.", hint: error.message };
+      return render(errors, error.status === 404 && source === "cluster" ? missing : toNotice(error), notice);
+    }
+    const message = `${GONE[source]} The page shows what was last known of it.`;
     render(errors, { level: "warning", message }, notice);
     const pods = shown.pods.map((pod) => ({ ...pod, status: "Deleted" }));
     show({ ...shown, state: "Deleted", problems: null, pods });
@@ -66,6 +75,12 @@ export function showJob(main, source, id, signal) {
       () => isDeleted || refresh(),
       (error) => error.status === 404 || onError(error),
     );
+  }
+
+  async function requestHistory(...view) {
+    const history = await request(...view);
+    render(replacement, history.hasReplacedJob ?? false, (isReplaced) => isReplaced && notice(REPLACED));
+    return history;
   }
 
   function show(job) {
@@ -90,7 +105,7 @@ export function showJob(main, source, id, signal) {
     if (!isFirst) return;
     pollPart(
       FILES_MILLISECONDS,
-      () => curves.refresh(request),
+      () => curves.refresh(requestHistory),
       (error) => curves.showError(error),
     );
     pollPart(
@@ -139,6 +154,7 @@ function listStats(job, lastLoss) {
   const bound = job.failures.some((failure) => failure.stepIsLowerBound) ? "at least " : "";
   const exactness = { True: "exact", False: "not exact", Unknown: "not checked" }[job.recoveryExact];
   const savedAt = Date.parse(checkpoint?.time) / 1000;
+  const savedStep = job.storedSnapshotStep ?? checkpoint?.step;
   return [
     {
       label: "Step",
@@ -148,7 +164,7 @@ function listStats(job, lastLoss) {
     },
     {
       label: "Loss",
-      value: formatNumber(progress?.loss ?? lastLoss),
+      value: formatNumber(progress?.loss ?? lastLoss ?? job.loss),
       caption: progress?.epoch != null ? `epoch ${progress.epoch}` : "",
     },
     {
@@ -169,8 +185,8 @@ function listStats(job, lastLoss) {
     },
     {
       label: "Checkpoint",
-      value: checkpoint ? `step ${formatInteger(checkpoint.step)}` : NONE,
-      caption: savedAt ? formatAge(job.now - savedAt) : "",
+      value: savedStep != null ? `step ${formatInteger(savedStep)}` : NONE,
+      caption: job.storedSnapshotStep != null ? "a stored snapshot" : savedAt ? formatAge(job.now - savedAt) : "",
     },
   ];
 }

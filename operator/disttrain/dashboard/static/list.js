@@ -20,7 +20,7 @@ let filterText = ""; // It stays while the user looks at a job.
 export async function showJobList(main, signal) {
   document.title = "Jobs · disttrain";
   render(document.getElementById("breadcrumb"), null, () => null);
-  const filter = el("input", { type: "search", placeholder: "Filter by name or state", ariaLabel: "Filter" });
+  const filter = el("input", { type: "search", placeholder: "Filter by name, state or reason", ariaLabel: "Filter" });
   filter.value = filterText;
   filter.addEventListener("input", () => (filterText = filter.value));
   const errors = el("div");
@@ -42,7 +42,8 @@ function createSection(source, title, scope, filter, signal) {
   function draw() {
     if (jobs === null) return;
     const text = filter.value.trim().toLowerCase();
-    const matches = jobs.filter((job) => `${job.name} ${job.state} ${job.location}`.toLowerCase().includes(text));
+    const getWords = (job) => [job.name, job.state, job.location, job.problems, ...job.reasons].join(" ");
+    const matches = jobs.filter((job) => getWords(job).toLowerCase().includes(text));
     const rows = matches.map(({ now, seconds, ...job }) => ({
       ...job,
       age: job.created ? formatAge(now - job.created) : NONE,
@@ -84,7 +85,7 @@ function buildRow(source, job) {
     ],
     jobPill(job),
     [formatSteps(job.progress), progressBar(job.progress)],
-    formatNumber(job.progress?.loss),
+    formatNumber(job.loss),
     String(job.workers),
     String(job.recoveries),
     formatPercent(job.goodput),

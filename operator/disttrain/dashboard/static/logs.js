@@ -56,6 +56,9 @@ export class LogPanel {
   #searchText = "";
   #searchTimer = null;
   #loaded = null;
+  #shown = null; // The source and the name of the log in `#text`.
+  #lastText = "";
+  #distanceFromEnd = 0;
   #requests = 0;
 
   constructor(request, hasPodLogs) {
@@ -63,6 +66,8 @@ export class LogPanel {
   }
 
   setJob(job) {
+    // A reader who has scrolled up stays in that log when the job restarts.
+    if (this.#shown && !this.#isAtEnd()) [this.#source, this.#name] = this.#shown;
     this.#job = job;
     const count = job.hasVolume ? Math.min(job.incarnation, MAX_INCARNATIONS) : 0;
     const sources = Array.from({ length: count }, (_, age) => [
@@ -79,12 +84,14 @@ export class LogPanel {
 
   showFailure(failure) {
     this.#search.value = "";
-    this.#choose(String(failure.incarnation), `rank-${failure.rank ?? 0}`);
+    this.#choose(String(failure.incarnation), `rank-${failure.logRank}`);
     this.element.scrollIntoView({ behavior: "smooth" });
   }
 
   showError(error) {
-    render(this.#errors, toNotice(error, "Cannot read the log", "warning"), notice);
+    if (this.#shown === null) this.#text.textContent = this.#lastText;
+    const gone = { level: "warning", message: "The job no longer exists, so this is the log that was read last." };
+    render(this.#errors, error.status === 404 ? gone : toNotice(error, "Cannot read the log", "warning"), notice);
   }
 
   async refresh() {
@@ -110,7 +117,7 @@ export class LogPanel {
     this.#downloadButton.hidden = log.names.length === 0;
     const isPaused = isGrowing && !isFollowing && query.source !== EARLIER;
     render(this.#range, [log.isCut, query, isPaused], () => this.#buildRange(log.isCut, query, isPaused));
-    this.#show(log.text || this.#describeEmptyLog(query));
+    this.#show(log.text || this.#describeEmptyLog(query), [query.source, log.name]);
   }
 
   #describeEmptyLog({ source, search }) {
@@ -153,7 +160,7 @@ export class LogPanel {
     const source = this.#getSource();
     const incarnation = source === PODS ? this.#job.incarnation : Number(source);
     const failure = this.#job.failures.find((each) => each.incarnation === incarnation);
-    const failed = source === PODS ? failure?.pod : `rank-${failure?.rank ?? 0}`;
+    const failed = source === PODS ? failure?.pod : `rank-${failure?.logRank ?? 0}`;
     return { source, name: this.#name ?? failed ?? "" };
   }
 
@@ -168,21 +175,32 @@ export class LogPanel {
     [this.#source, this.#name, this.#lines, this.#loaded] = [source, name, lines, null];
     this.#searchText = this.#search.value;
     this.#sourceSelect.value = this.#getSource();
-    this.#text.textContent = "Loading…";
+    this.#distanceFromEnd = lines > FIRST_LINES ? this.#measureDistanceFromEnd() : 0;
+    [this.#shown, this.#text.textContent] = [null, "Loading…"];
     this.refresh().catch((error) => this.showError(error));
   }
 
-  /** Show a text and follow its end, unless the user has scrolled up or is selecting a part of it. */
-  #show(text) {
+  #measureDistanceFromEnd() {
+    return this.#text.scrollHeight - this.#text.scrollTop - this.#text.clientHeight;
+  }
+
+  #isAtEnd() {
+    return this.#measureDistanceFromEnd() < 8;
+  }
+
+  /** Show the text of a log and follow its end, unless the user has scrolled up in it or is selecting a part of it. */
+  #show(text, log) {
     const view = this.#text;
     const isSelecting = !getSelection().isCollapsed && view.contains(getSelection().anchorNode);
-    const isAtEnd = view.scrollHeight - view.scrollTop - view.clientHeight < 8;
+    const isSameLog = String(log) === String(this.#shown);
+    this.#shown = log;
     if (view.textContent === text) return;
-    if (isSelecting || !isAtEnd) {
+    if (isSameLog && (isSelecting || !this.#isAtEnd())) {
       this.#loaded = null;
       return;
     }
-    view.textContent = text;
-    view.scrollTop = view.scrollHeight;
+    view.textContent = this.#lastText = text;
+    view.scrollTop = view.scrollHeight - view.clientHeight - this.#distanceFromEnd;
+    this.#distanceFromEnd = 0;
   }
 }
