@@ -11,7 +11,7 @@ pytest.importorskip("torch")
 from support.harness.gloo_group import run_on_ranks
 from support.tasks.counted import evaluate_class_counts, evaluate_f1
 
-pytestmark = [pytest.mark.torch, pytest.mark.more]
+pytestmark = pytest.mark.torch
 
 
 @pytest.mark.parametrize(("samples", "accuracy", "f1"), [(7, 4 / 7, 4 / 7), (1, 1.0, 1.0)])

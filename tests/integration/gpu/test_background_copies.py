@@ -18,7 +18,7 @@ from support.harness.local_run import (
 )
 from support.harness.warm_python import run_python
 
-pytestmark = [pytest.mark.torch, pytest.mark.more]
+pytestmark = pytest.mark.torch
 real_only = pytest.mark.skipif(not USES_REAL_GPUS, reason="the simulated GPU has no graphs and no speed")
 
 

@@ -4,13 +4,12 @@ from __future__ import annotations
 
 import pytest
 
-from support.cases import more
 from support.gpu.jobs import parse_results
 
 pytestmark = pytest.mark.torch
 
 
-@pytest.mark.parametrize("program", ["own_loop", *more("task")])
+@pytest.mark.parametrize("program", ["own_loop", "task"])
 def test_broken_rank_is_replaced(gpus, program):
     run = gpus.run(program, "nccl-error:0:3 ecc:1:7", snapshot_steps=1)
     status = run.wait(1)["status"]
@@ -23,7 +22,6 @@ def test_broken_rank_is_replaced(gpus, program):
     assert parse_results(run.log) == parse_results(gpus.run_undisturbed(program))
 
 
-@pytest.mark.more
 def test_nccl_error_on_all_ranks_recovers_from_memory(gpus):
     run = gpus.run("hf_trainer", "nccl-error:0:7 nccl-error:1:7", snapshot_steps=1)
     recovery = run.wait(1)["status"]["recovery"]

@@ -6,7 +6,6 @@ import signal
 
 import pytest
 
-from support.cases import more
 from support.gpu.jobs import list_restored_snapshots, parse_evaluations, parse_results, simulator_only
 from support.harness.local_run import ONE_POD
 
@@ -14,7 +13,7 @@ pytestmark = pytest.mark.torch
 
 
 @simulator_only
-@pytest.mark.parametrize("program", ["own_loop", *more("task")])
+@pytest.mark.parametrize("program", ["own_loop", "task"])
 def test_no_snapshot_follows_a_failed_collective(gpus, program):
     """The watchdog releases both ranks long before it ends them, so they reach a sync point with wrong weights."""
     env = {"SIMGPU_WATCHDOG_SECONDS": "3", "SIMGPU_TEARDOWN_SECONDS": "100"}
@@ -25,7 +24,6 @@ def test_no_snapshot_follows_a_failed_collective(gpus, program):
     assert ("NCCL communicator was aborted" if program == "task" else "NCCL has reported COMM_ERROR") in run.log
 
 
-@pytest.mark.more
 def test_ranks_that_the_watchdog_ends_recover_from_memory(gpus):
     run = gpus.run("own_loop", "deadlock:1:27 short-timeout", snapshot_steps=5, **ONE_POD)
     assert "due to timeout - timeout watchdog detected operation timeout" in run.log
@@ -34,7 +32,6 @@ def test_ranks_that_the_watchdog_ends_recover_from_memory(gpus):
     assert parse_results(run.log) == parse_results(gpus.run_undisturbed("own_loop"))
 
 
-@pytest.mark.more
 @simulator_only
 @pytest.mark.parametrize(
     ("program", "faults", "steps"),
@@ -52,7 +49,6 @@ def test_buffers_and_metrics_are_intact(gpus, program, faults, steps):
     assert list_restored_snapshots(run.log) == steps
 
 
-@pytest.mark.more
 def test_snapshot_is_stored_if_peer_dies_during_stop(gpus):
     with gpus.start("own_loop", "die-on-sigterm:1:6", snapshot_steps=1) as run:
         run.wait_for_log("waiting for SIGTERM")

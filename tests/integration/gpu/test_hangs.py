@@ -11,7 +11,7 @@ from disttrain_runtime.agent.watchdog.detection import BUSY_SECONDS
 from support.gpu.jobs import list_restored_snapshots, parse_results, simulator_only
 from support.harness.local_run import ONE_POD
 
-pytestmark = [pytest.mark.torch, pytest.mark.more, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.torch, pytest.mark.timeout(300)]
 
 
 def assert_recovered_from_memory(gpus, program, run, failure_class, count=1):

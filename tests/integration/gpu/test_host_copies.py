@@ -8,7 +8,7 @@ from support.gpu.jobs import PROGRAMS, build_gpu_environment, simulator_only
 from support.harness.local_run import WORKER_PYTHON, build_environment
 from support.harness.warm_python import run_python
 
-pytestmark = [pytest.mark.torch, pytest.mark.more]
+pytestmark = pytest.mark.torch
 
 
 @pytest.mark.parametrize("case", ["checksums", "snapshot", "paged", pytest.param("unpinned", marks=simulator_only)])

@@ -19,7 +19,6 @@ def assert_exact_recovery(run, undisturbed: str, *, repeated_steps: int) -> None
     assert_restored(run.job, repeated_steps=repeated_steps)
 
 
-@pytest.mark.more
 @pytest.mark.parametrize("program", PROGRAMS)
 def test_killed_rank_recovers_exactly(gpus, program):
     run = gpus.run(program, "kill:1:7", snapshot_steps=3, **ONE_POD)
@@ -27,14 +26,12 @@ def test_killed_rank_recovers_exactly(gpus, program):
     assert (run.status["attempts"], run.status["recovery"]["last"]["restoredStep"]) == (1, 6)
 
 
-@pytest.mark.more
 def test_three_ranks_recover_exactly(gpus):
     layout = {"workers": 1, "processesPerWorker": 3}
     run = gpus.run("own_loop", "kill:2:3 kill-rank-zero:0:6", snapshot_steps=1, **layout)
     assert_exact_recovery(run, gpus.run_undisturbed("own_loop", **layout), repeated_steps=0)
 
 
-@pytest.mark.more
 @pytest.mark.parametrize(
     ("strategy", "layout"),
     [
@@ -50,7 +47,6 @@ def test_script_with_strategy_recovers_exactly(gpus, strategy, layout):
     assert run.status["progress"]["strategy"]["savedBytesPerStep"] > 0
 
 
-@pytest.mark.more
 @pytest.mark.parametrize("program", ["own_loop", "task"])
 def test_local_steps_with_two_gpus_per_worker(gpus, program):
     strategy = {"synchronization": {"method": "diLoCo", "everySteps": 4}, "compression": {"method": "topK"}}
@@ -66,7 +62,6 @@ def test_sharded_loop_restarts_from_memory(gpus):
     assert run.status["recovery"]["last"]["lostSteps"] == 3
 
 
-@pytest.mark.more
 def test_shrinking_and_growing_keeps_result(gpus):
     options = {"args": ["--dropout=0"], "env": {"TEST_STEPS": "200"}}
     with gpus.start(
@@ -88,7 +83,6 @@ def test_shrinking_and_growing_keeps_result(gpus):
     assert float(actual.split()[-1]) == pytest.approx(float(expected.split()[-1]), rel=1e-4)
 
 
-@pytest.mark.more
 @pytest.mark.timeout(400)
 def test_fault_in_each_phase_keeps_result(gpus):
     """The program also keeps a moving average, which must return to its device."""
@@ -108,7 +102,6 @@ def test_fault_in_each_phase_keeps_result(gpus):
     assert (run.status["attempts"], last["class"], last["rank"]) == (len(faults), "Hang", 1)
 
 
-@pytest.mark.more
 def test_fsdp_trainer_restarts_from_memory(gpus):
     script = SCRIPTS / "fsdp_faults.py"
     run = gpus.run(script, env={"FAULTS": "1:1:7:rank 2:0:19:pod"}, snapshot_steps=4)
@@ -119,7 +112,6 @@ def test_fsdp_trainer_restarts_from_memory(gpus):
     assert_restored(run.job, repeated_steps=2 + 2)
 
 
-@pytest.mark.more
 def test_nan_at_changing_steps_is_healed(gpus):
     """With nondeterministic kernels, a run that is repeated diverges at another step."""
     run = gpus.run("own_loop", "nan:1:12 nan:0:16", snapshot_steps=5)

@@ -28,7 +28,6 @@ def test_state_of_one_process(tmp_path):
     subprocess.run([WORKER_PYTHON, PROGRAMS / "restored_devices.py", *checks], env=env, cwd=tmp_path, check=True)
 
 
-@pytest.mark.more
 @pytest.mark.parametrize("layout", ["split", "second"])
 def test_rank_on_other_gpus_recovers_exactly(gpus, layout):
     run = gpus.run("two_gpus", f"{layout} kill:0:28", snapshot_steps=5, **ONE_RANK)
@@ -36,7 +35,6 @@ def test_rank_on_other_gpus_recovers_exactly(gpus, layout):
     assert parse_results(run.log) == parse_results(gpus.run_undisturbed("two_gpus", layout, **ONE_RANK))
 
 
-@pytest.mark.more
 def test_dropout_of_cudnn_does_not_send_a_job_back(gpus):
     run = gpus.run("two_gpus", "rnn kill:0:29", snapshot_steps=5, **ONE_RANK)
     assert set(list_restored_snapshots(run.log)) == {25}

@@ -30,14 +30,12 @@ def test_ranks_on_one_gpu_are_different_hosts_for_nccl(tmp_path, is_selected):
     assert "3 workers share 1 GPU" in run.log
 
 
-@pytest.mark.more
 def test_lost_worker_recovers_on_a_shared_gpu(gpus):
     run = gpus.run("own_loop", "ecc:1:7", snapshot_steps=3, devices=1)
     assert (run.status["recovery"]["last"]["source"], run.status["recovery"]["last"]["restoredStep"]) == ("memory", 6)
     assert parse_results(run.log) == parse_results(gpus.run_undisturbed("own_loop"))
 
 
-@pytest.mark.more
 def test_verify_on_a_shared_gpu(tmp_path):
     options = ["--local", "--workers", "2", "--steps", "12", "--resume-loops", "--fault", "kill-rank", "-o", "json"]
     command = [*CLI, "verify", *options, "--", "python", PROGRAMS / "own_loop.py"]

@@ -27,7 +27,7 @@ from support.gpu.jobs import build_gpu_environment, simulator_only
 from support.harness.gloo_ranks import DEADLINE, MP_CONTEXT
 from support.harness.local_run import build_environment
 
-pytestmark = [pytest.mark.torch, pytest.mark.more, simulator_only]
+pytestmark = [pytest.mark.torch, simulator_only]
 
 GPU = "simgpu"
 WAITS = itertools.count()

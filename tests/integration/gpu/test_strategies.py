@@ -13,7 +13,7 @@ from disttrain_contract.strategy import strategy_from_json
 from support.gpu.jobs import DEVICE_TYPE, parse_evaluations
 from support.harness.gloo_ranks import Ranks
 
-pytestmark = [pytest.mark.torch, pytest.mark.more]
+pytestmark = pytest.mark.torch
 
 CLIP = {"max_grad_norm": 1.0}
 NOISE = {"noise_multiplier": 0.5, **CLIP}

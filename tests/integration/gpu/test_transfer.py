@@ -8,7 +8,7 @@ import pytest
 
 from support.gpu.jobs import parse_results
 
-pytestmark = [pytest.mark.torch, pytest.mark.more]
+pytestmark = pytest.mark.torch
 
 
 def test_custom_state_of_checkpoint_returns_to_its_device(gpus):

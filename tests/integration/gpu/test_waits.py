@@ -7,7 +7,7 @@ import pytest
 from support.gpu.jobs import simulator_only
 from support.gpu.waits import find_added_waits, select_ordinary
 
-pytestmark = [pytest.mark.torch, pytest.mark.more, simulator_only]
+pytestmark = [pytest.mark.torch, simulator_only]
 
 REVIEWS_AFTER_OVERFLOW = {"trainer": [3], "lightning": [3]}
 """If a review finds that `GradScaler` has skipped an update, the next step is reviewed too. The programs are seeded."""

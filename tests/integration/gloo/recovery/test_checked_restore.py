@@ -15,7 +15,6 @@ from disttrain_contract.env import CheckpointConfig, RunConfig
 from disttrain_contract.failures import FailureClass
 from disttrain_contract.messages import Failure, RecoveryReport
 from disttrain_contract.strategy import Compression, Parallelism, StrategyConfig, Synchronization
-from support.cases import more
 from support.harness.gloo_ranks import Ranks, checkpoint_digests
 from support.scenarios.jobs import (
     assert_bitwise_equal,
@@ -42,7 +41,7 @@ def restart_and_fail(folder: Path, config: RunConfig, incarnation: int) -> Failu
     return next(failure for failure in ranks.reports.of(Failure) if failure.failure_class != FailureClass.NETWORK)
 
 
-@pytest.mark.parametrize("strategy", [REPLICATED, *more(SHARDED)])
+@pytest.mark.parametrize("strategy", [REPLICATED, SHARDED])
 def test_restart_skips_checkpoint_that_one_rank_loads_wrongly(tmp_path: Path, strategy: StrategyConfig) -> None:
     config = replace(with_args(LOSSY, "--fault=weights"), strategy=strategy)
     run_job(tmp_path, "job", config, 2)
@@ -59,7 +58,6 @@ def test_restart_skips_checkpoint_that_one_rank_loads_wrongly(tmp_path: Path, st
     assert checkpoint_digests(tmp_path / "job", 8) == expected
 
 
-@pytest.mark.more
 def test_optimizer_state_that_a_checkpoint_does_not_restore_is_given_up(tmp_path: Path) -> None:
     """The model is sharded, because only then does a load call the optimizer's faulty `load_state_dict`."""
     config = replace(with_args(LOSSY, "--fault=optimizer"), strategy=SHARDED)
@@ -67,7 +65,6 @@ def test_optimizer_state_that_a_checkpoint_does_not_restore_is_given_up(tmp_path
     assert "optimizer.state.0.exp_avg" in restart_and_fail(tmp_path, config, 2).incomplete.cause
 
 
-@pytest.mark.more
 @pytest.mark.parametrize("fault", ["save", "load"])
 def test_job_fails_if_no_checkpoint_restores_the_weights(tmp_path: Path, fault: str) -> None:
     config = replace(with_args(LOSSY, f"--fault={fault}"), checkpoint=replace(CHECKPOINT, every_steps=8))
@@ -81,7 +78,7 @@ def test_job_fails_if_no_checkpoint_restores_the_weights(tmp_path: Path, fault: 
 
 @pytest.mark.parametrize(
     ("fault", "strategy", "words"),
-    [("load", REPLICATED, "0.bias"), *more(("optimizer", SHARDED, "lacks optimizer.state"))],
+    [("load", REPLICATED, "0.bias"), ("optimizer", SHARDED, "lacks optimizer.state")],
 )
 def test_replacement_refuses_wrong_state(tmp_path: Path, fault: str, strategy: StrategyConfig, words: str) -> None:
     ranks, gate = start_paused(
@@ -95,7 +92,6 @@ def test_replacement_refuses_wrong_state(tmp_path: Path, fault: str, strategy: S
     assert words in failure.message
 
 
-@pytest.mark.more
 @pytest.mark.parametrize(
     ("strategy", "victim", "world", "not_restored", "unchecked"),
     [
@@ -134,7 +130,6 @@ def test_report_names_what_is_not_exact(
         )
 
 
-@pytest.mark.more
 def test_rank_zero_gets_its_own_buffers_back(tmp_path: Path) -> None:
     strategy = StrategyConfig(parallelism=Parallelism(shard="hybrid"))
     config = replace(LOSSY, entrypoint="support.tasks.basic:build", args=("--steps=8",), strategy=strategy)

@@ -46,7 +46,6 @@ def test_nan_loss_is_reported(tmp_path: Path) -> None:
     assert "the loss of rank 1 was not finite in step 35" in finding.message and saved == [10, 20, 30]
 
 
-@pytest.mark.more
 @pytest.mark.parametrize(("is_stopped", "codes"), [(True, [143, 143]), (False, [0, 0])], ids=["stopped", "tolerated"])
 def test_wait_ends_without_a_save(tmp_path: Path, is_stopped: bool, codes: list[int]) -> None:
     args = ("--fault=nan_gradient", "--trigger_step=14", "--steps=30")
@@ -70,14 +69,12 @@ def test_majority_identifies_diverged_replica(tmp_path: Path) -> None:
     assert all(c.step < 38 for c in ranks.reports.checkpoints), "rank 0 never saves a diverged replica"
 
 
-@pytest.mark.more
 def test_two_diverged_ranks_have_no_majority(tmp_path: Path) -> None:
     ranks = run_until_failure(tmp_path, 2, "--fault=flip", "--rank=1", "--trigger_step=37")
     assert list_failure_classes(ranks) == ["Divergence", "Divergence"]
     assert "no majority" in ranks.reports.of(Failure)[0].message
 
 
-@pytest.mark.more
 @pytest.mark.parametrize(("damaged_step", "suspects"), [(0, ()), (30, (1,))], ids=["first", "repeated"])
 def test_nan_parameters_are_never_saved(tmp_path: Path, damaged_step: int, suspects: tuple[int, ...]) -> None:
     """The loss is finite, but its gradient is not."""

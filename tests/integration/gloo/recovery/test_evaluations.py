@@ -18,7 +18,6 @@ from disttrain_contract.history import CurveBuilder, Point
 from disttrain_contract.messages import BestMetric, LoggedMetrics, Restore
 from disttrain_contract.strategy import Parallelism, StrategyConfig
 from disttrain_runtime.agent.reporting.history import build_history_record
-from support.cases import more
 from support.harness.gloo_ranks import DEADLINE, RankMessages, Ranks, StepGate
 from support.scenarios.jobs import kill_and_recover, start_paused
 
@@ -91,7 +90,6 @@ def test_history_has_every_due_record(undisturbed: dict[str, list[Point]]) -> No
         assert [step for step, _ in undisturbed[name]] == [4, 8, 12, 16, 20, 24]
 
 
-@pytest.mark.more
 def test_missing_evaluation_is_repeated_after_restart(tmp_path: Path, undisturbed: dict[str, list[Point]]) -> None:
     """The checkpoint of step 20 exists but its evaluation does not, as after a crash between the two."""
     first = run_until_failure(tmp_path, TASK, 21)
@@ -102,7 +100,7 @@ def test_missing_evaluation_is_repeated_after_restart(tmp_path: Path, undisturbe
     assert build_history(first, second) == undisturbed
 
 
-@pytest.mark.parametrize("step", [11, *more(12)])
+@pytest.mark.parametrize("step", [11, 12])
 def test_history_has_repeated_steps_once(tmp_path: Path, undisturbed: dict[str, list[Point]], step: int) -> None:
     """Rank 0 is lost after step 14, and the evaluation of step 12 is repeated."""
     ranks, gate = start_paused(tmp_path, TASK, WORLD, 14, rank=0, snapshot_steps=step)
@@ -111,7 +109,6 @@ def test_history_has_repeated_steps_once(tmp_path: Path, undisturbed: dict[str, 
     assert build_history(ranks.reports) == undisturbed
 
 
-@pytest.mark.more
 def test_kill_in_final_evaluation_loses_no_step_without_volume(
     tmp_path: Path, undisturbed: dict[str, list[Point]]
 ) -> None:
@@ -138,7 +135,6 @@ def test_best_checkpoint_is_retained(tmp_path: Path) -> None:
     assert steps_on_volume(tmp_path / "job") == [4, STEPS]
 
 
-@pytest.mark.more
 def test_final_evaluation_counts_after_job_is_extended(tmp_path: Path) -> None:
     """No checkpoint holds the result of the final evaluation."""
     config = replace(WORSENING, args=("--steps=3",), evaluation=EvaluationConfig(metric="evalLoss"))
@@ -148,7 +144,7 @@ def test_final_evaluation_counts_after_job_is_extended(tmp_path: Path) -> None:
     assert steps_on_volume(tmp_path / "job") == [3, 12]
 
 
-@pytest.mark.parametrize(("shard", "source"), [("none", "volume"), *more(("full", "memory"))])
+@pytest.mark.parametrize(("shard", "source"), [("none", "volume"), ("full", "memory")])
 def test_early_stop_is_unchanged_by_recovery(tmp_path: Path, shard: str, source: str) -> None:
     """No later evaluation gains `min_delta`. The third is that of step 12, and rank 0 is lost before the fourth."""
     config = replace(
@@ -177,7 +173,6 @@ def test_early_stop_is_unchanged_by_recovery(tmp_path: Path, shard: str, source:
     assert steps_on_volume(tmp_path / "job") == [4, 16]
 
 
-@pytest.mark.more
 def test_early_stop_succeeds_with_reason(tmp_path: Path) -> None:
     evaluation = EvaluationConfig(every_steps=4, metric="evalLoss", patience=2)
     config = replace(WORSENING, evaluation=evaluation)
@@ -191,7 +186,6 @@ def test_early_stop_succeeds_with_reason(tmp_path: Path) -> None:
     assert again.progress.ended == reports.progress.ended
 
 
-@pytest.mark.more
 def test_unknown_metric_is_refused(tmp_path: Path) -> None:
     config = replace(TASK, evaluation=EvaluationConfig(metric="bleu"))
     with Ranks(tmp_path / "logs", config, 1, job_dir=tmp_path / "job") as ranks:
@@ -199,7 +193,6 @@ def test_unknown_metric_is_refused(tmp_path: Path) -> None:
     assert "evaluation.metric is 'bleu', but the task has evalLoss, accuracy" in ranks.reports.failure(0).message
 
 
-@pytest.mark.more
 def test_sigterm_reports_no_early_termination(tmp_path: Path) -> None:
     gate = StepGate(tmp_path, 9)
     config = replace(TASK, args=(*TASK.args, f"--gate_dir={tmp_path}", "--trigger_steps=[9]"))
@@ -211,7 +204,6 @@ def test_sigterm_reports_no_early_termination(tmp_path: Path) -> None:
     assert ranks.reports.progress.ended is None
 
 
-@pytest.mark.more
 def test_checkpoint_does_not_wait_for_evaluation(tmp_path: Path) -> None:
     """An evaluation may outlast the grace period."""
     saved = tmp_path / "job" / "checkpoints" / "step-00000010"
@@ -222,7 +214,6 @@ def test_checkpoint_does_not_wait_for_evaluation(tmp_path: Path) -> None:
     run(tmp_path, tmp_path / "job", config)
 
 
-@pytest.mark.more
 @pytest.mark.parametrize("world", [1, WORLD])
 def test_sigterm_cancels_evaluation_and_saves(tmp_path: Path, world: int) -> None:
     """The evaluation may outlast the grace period, and no checkpoint was due at its step."""
@@ -241,14 +232,12 @@ def test_sigterm_cancels_evaluation_and_saves(tmp_path: Path, world: int) -> Non
     assert not list_evaluations(ranks.reports)
 
 
-@pytest.mark.more
 def test_on_end_may_change_one_replica(tmp_path: Path) -> None:
     config = RunConfig(entrypoint="support.tasks.basic:build_with_final_change", args=("--ranks=[0]",))
     ranks = run(tmp_path, tmp_path / "job", config)
     assert "final weight 4.00" in ranks.output(0) and "final weight 2.00" in ranks.output(1)
 
 
-@pytest.mark.more
 def test_change_in_on_end_is_not_recovered_as_the_result(tmp_path: Path) -> None:
     trigger = tmp_path / "begun"
     args = ("--ranks=[0,1]", f"--wait_file={trigger}")

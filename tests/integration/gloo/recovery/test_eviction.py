@@ -23,7 +23,7 @@ from support.harness.agent_server import Rig, pod
 from support.harness.local_run import parse_digests, reference_digests, with_fault
 from support.snapshots import make_job, make_pod, run_plan
 
-pytestmark = [pytest.mark.torch, pytest.mark.more, pytest.mark.timeout(240)]
+pytestmark = [pytest.mark.torch, pytest.mark.timeout(240)]
 
 TRAIN = f"""
 import os, pathlib, signal, sys, time, torch, torch.distributed as dist

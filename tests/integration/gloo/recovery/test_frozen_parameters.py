@@ -16,7 +16,6 @@ from disttrain_contract.checkpoint_files import StoredCheckpoint
 from disttrain_contract.env import CheckpointConfig, RunConfig
 from disttrain_contract.failures import FailureClass
 from disttrain_contract.messages import Failure
-from support.cases import more
 from support.checkpoints import flip_last_bit
 from support.harness.gloo_ranks import Ranks
 from support.scenarios.jobs import (
@@ -60,7 +59,7 @@ def assert_equal(actual: dict[str, torch.Tensor], expected: dict[str, torch.Tens
     torch.testing.assert_close(actual, expected, rtol=0, atol=0)
 
 
-@pytest.mark.parametrize("shard", [None, *more("full")])
+@pytest.mark.parametrize("shard", [None, "full"])
 def test_damaged_frozen_file_costs_no_checkpoint(tmp_path: Path, shard: str | None) -> None:
     config = make_config(tmp_path, shard)
     expected = train_until_step_10(tmp_path, config)
@@ -75,7 +74,6 @@ def test_damaged_frozen_file_costs_no_checkpoint(tmp_path: Path, shard: str | No
         checkpoint.verify(checkpoint.files)
 
 
-@pytest.mark.more
 def test_finished_job_repairs_its_result(tmp_path: Path) -> None:
     config = make_config(tmp_path)
     run_job(tmp_path, "job", config, 2)
@@ -85,7 +83,6 @@ def test_finished_job_repairs_its_result(tmp_path: Path) -> None:
     checkpoint.verify(checkpoint.files)
 
 
-@pytest.mark.more
 @pytest.mark.parametrize(("before", "after"), [(None, None), ("full", "full"), ("full", None)])
 def test_checkpoint_replaces_changed_frozen_parameters(tmp_path: Path, before: str | None, after: str | None) -> None:
     expected = train_until_step_10(tmp_path, make_config(tmp_path, before))
@@ -95,7 +92,6 @@ def test_checkpoint_replaces_changed_frozen_parameters(tmp_path: Path, before: s
     (assert_equal if before == after else assert_state_close)(load_state(tmp_path, "job"), expected)
 
 
-@pytest.mark.more
 def test_restart_from_memory_keeps_frozen_file(tmp_path: Path) -> None:
     config = make_config(tmp_path)
     run_job(tmp_path, "baseline", config, 2)
@@ -108,7 +104,6 @@ def test_restart_from_memory_keeps_frozen_file(tmp_path: Path) -> None:
     )
 
 
-@pytest.mark.more
 def test_restart_from_memory_refuses_changed_frozen_parameters(tmp_path: Path) -> None:
     """A snapshot leaves out the parameters that each process builds, so only a checkpoint has the original ones."""
     ranks, gate = start_paused(tmp_path, make_config(tmp_path), 2, 7, snapshot_steps=1)
@@ -121,7 +116,6 @@ def test_restart_from_memory_refuses_changed_frozen_parameters(tmp_path: Path) -
     assert FailureClass.RECOVERY in {failure.failure_class for failure in ranks.reports.of(Failure)}
 
 
-@pytest.mark.more
 @pytest.mark.parametrize("shard", [None, "full"])
 def test_lora_job_writes_base_model_once(tmp_path: Path, shard: str | None) -> None:
     pytest.importorskip("peft")
@@ -143,7 +137,6 @@ def test_lora_job_writes_base_model_once(tmp_path: Path, shard: str | None) -> N
     assert load_checkpoint(tmp_path, "job", commits[-1].step)["model"].keys() == tensors.keys()
 
 
-@pytest.mark.more
 @pytest.mark.parametrize("shard", [None, "full"])
 def test_irreparable_frozen_file_prevents_fresh_start(tmp_path: Path, shard: str | None) -> None:
     config = make_config(tmp_path, shard)

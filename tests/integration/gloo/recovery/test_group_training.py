@@ -31,7 +31,6 @@ def test_metrics_are_exact_with_uneven_shares(tmp_path: Path) -> None:
     assert three.loss == pytest.approx(one.loss, rel=1e-5)
 
 
-@pytest.mark.more
 def test_each_sample_counts_once_across_kills_and_resizes(tmp_path: Path) -> None:
     """The weights count the samples. There are 3 epochs of 6 steps, and two of them are interrupted."""
     ledger = RunConfig(
@@ -52,7 +51,6 @@ def test_each_sample_counts_once_across_kills_and_resizes(tmp_path: Path) -> Non
     torch.testing.assert_close(weights(tmp_path, "job", 18)["seen"], expected_ledger(44, 8, 18), rtol=1e-5, atol=1e-5)
 
 
-@pytest.mark.more
 def test_loader_processes_load_same_batches(tmp_path: Path) -> None:
     """The noise depends only on (seed, step, rank), whichever process loads the batch."""
     for name, loaders in (("here", 0), ("ahead", 2)):
@@ -75,7 +73,6 @@ def test_exception_blames_only_its_rank(tmp_path: Path) -> None:
         assert {ranks.reports.failure(rank).failure_class for rank in (0, 2)} == {"Network"}
 
 
-@pytest.mark.more
 def test_progress_is_reported_at_first_and_last_step(tmp_path: Path) -> None:
     reports = run(tmp_path, "job", replace(TASK, args=("--steps=25",)), 2).reports
     steps = [p.step for p in reports.of(Progress, rank=0)]

@@ -18,7 +18,6 @@ pytest.importorskip("torch")
 from disttrain_contract.failures import FailureClass
 from disttrain_contract.stall import Phase, Severity, Stall
 from disttrain_contract.strategy import Parallelism, StrategyConfig
-from support.cases import more
 from support.harness.agent_process import AgentProcess, until
 from support.harness.agent_server import Rig, pod
 from support.harness.agents import (
@@ -65,7 +64,7 @@ def read_stacks(tmp_path: Path) -> str:
     return "".join(file.read_text() for file in sorted(logs.glob("stacks-*.txt")))
 
 
-@pytest.mark.parametrize(("fault", "function"), [("deadlock", "deadlock_with_gil"), *more(("spin", "loop_forever"))])
+@pytest.mark.parametrize(("fault", "function"), [("deadlock", "deadlock_with_gil"), ("spin", "loop_forever")])
 async def test_hung_rank_is_reported_with_its_stack(
     start: StartAgent, rig: Rig, tmp_path: Path, fault: str, function: str
 ) -> None:
@@ -82,7 +81,6 @@ async def test_hung_rank_is_reported_with_its_stack(
     assert text.count("_engine_run_backward") == 2, "where the other two wait for it"
 
 
-@pytest.mark.more
 async def test_stopped_rank_is_blamed(start: StartAgent, rig: Rig, tmp_path: Path) -> None:
     agent = await start_group(start, rig, "--pause=0.01")
     await until(lambda: "disttrain: step 1/" in agent.output, "the first step", seconds=90)
@@ -101,14 +99,12 @@ TENSOR_PARALLEL = StrategyConfig(parallelism=Parallelism(tensor=2))
 """Tensor parallelism, where ranks wait for each other in the forward pass."""
 
 
-@pytest.mark.more
 async def test_waiting_for_slow_loader_of_peer_is_no_hang(start: StartAgent) -> None:
     agent = start("--fault=late", "--steps=60", processes=2, strategy=TENSOR_PARALLEL)
     await until(lambda: "exiting: " in agent.output, "the end", seconds=90)
     assert await agent.wait_for_exit() == 0 and "hung after" not in agent.output, agent.output
 
 
-@pytest.mark.more
 async def test_busy_rank_is_blamed_under_tensor_parallelism(start: StartAgent, rig: Rig) -> None:
     await start_group(start, rig, "--fault=spin", timeout=TIMEOUT, processes=2, strategy=TENSOR_PARALLEL)
     stall = await wait_for_hang(rig)
@@ -116,7 +112,6 @@ async def test_busy_rank_is_blamed_under_tensor_parallelism(start: StartAgent, r
     assert stall.busy
 
 
-@pytest.mark.more
 async def test_rank_with_stuck_loader_is_blamed(start: StartAgent, rig: Rig) -> None:
     agent = await start_group(start, rig, "--loaders=1", "--pause=0.01", timeout=3.0)
     await until(lambda: "disttrain: step 1/" in agent.output, "the first step", seconds=90)
@@ -126,7 +121,6 @@ async def test_rank_with_stuck_loader_is_blamed(start: StartAgent, rig: Rig) -> 
     assert stall.rank == 2 and stall.phase is Phase.LOADING
 
 
-@pytest.mark.more
 async def test_killed_loader_fails_its_rank(start: StartAgent) -> None:
     agent = start("--loaders=1", "--pause=0.01")
     await until(lambda: "disttrain: step 1/" in agent.output, "the first step", seconds=90)
@@ -144,7 +138,6 @@ async def test_killed_loader_fails_its_rank(start: StartAgent) -> None:
     assert any(message in failure.traceback for message in messages), agent.output
 
 
-@pytest.mark.more
 async def test_stacks_of_waiting_pods_are_saved(start: StartAgent, rig: Rig, tmp_path: Path) -> None:
     """The group may end before the other pod's agent sees a stall."""
     agents = {w: start_connected(start, rig, "--fault=sleep", timeout=TIMEOUT, processes=1, worker=w) for w in "ab"}
@@ -159,7 +152,6 @@ async def test_stacks_of_waiting_pods_are_saved(start: StartAgent, rig: Rig, tmp
     await until(lambda: all("exiting: " in a.output for a in agents.values()), "the end", seconds=60)
 
 
-@pytest.mark.more
 async def test_restart_ends_rank_that_holds_gil(start: StartAgent, rig: Rig) -> None:
     """All three seem to wait in their backward pass, but one can no longer run a signal handler."""
     agent = start_connected(start, rig, "--fault=backward_deadlock", timeout=TIMEOUT)
@@ -176,7 +168,6 @@ async def test_restart_ends_rank_that_holds_gil(start: StartAgent, rig: Rig) -> 
     assert await agent.wait_for_exit() == 0, agent.output
 
 
-@pytest.mark.more
 @pytest.mark.parametrize(
     ("fault", "frame", "blamed"),
     [("backward_blocked", r"faulty\.py.* in backward\n", 1), ("backward_recv", r"in recv\n", None)],

@@ -14,7 +14,6 @@ pytest.importorskip("torch")
 from disttrain_contract.env import CheckpointConfig, RunConfig
 from disttrain_contract.messages import Restore
 from disttrain_contract.strategy import strategy_from_json
-from support.cases import more
 from support.harness.gloo_ranks import Ranks, StepGate, checkpoint_digests
 from support.scenarios.jobs import assert_succeeds, kill_ranks, list_restores, start_paused, with_args, with_gates
 from support.scenarios.recovery import STEPS, TASK, WORLD, run_undisturbed
@@ -54,7 +53,6 @@ def train_large_model_undisturbed(folder: Path) -> dict[str, str]:
     return run_undisturbed(folder, make_config(folder, "--width=40000"))
 
 
-@pytest.mark.more
 def test_another_rank_sends_state_when_source_dies(tmp_path: Path) -> None:
     """Rank 1 discards its partial state, and rank 2 still has all of it."""
     with pause_in_transfer(tmp_path, WORLD) as (ranks, _):
@@ -65,7 +63,6 @@ def test_another_rank_sends_state_when_source_dies(tmp_path: Path) -> None:
     assert checkpoint_digests(tmp_path / "job", STEPS) == train_large_model_undisturbed(tmp_path)
 
 
-@pytest.mark.more
 def test_checkpoint_is_used_when_only_source_dies(tmp_path: Path) -> None:
     """A partial state is useless, so the group loads a checkpoint."""
     with pause_in_transfer(tmp_path, 2) as (ranks, _):
@@ -76,7 +73,6 @@ def test_checkpoint_is_used_when_only_source_dies(tmp_path: Path) -> None:
     assert [c.step for c in ranks.reports.checkpoints] == [8, 16, 24]
 
 
-@pytest.mark.more
 def test_transfer_is_repeated_when_destination_dies(tmp_path: Path) -> None:
     with pause_in_transfer(tmp_path, WORLD) as (ranks, gate):
         ranks.kill(1)
@@ -87,7 +83,6 @@ def test_transfer_is_repeated_when_destination_dies(tmp_path: Path) -> None:
     assert checkpoint_digests(tmp_path / "job", STEPS) == train_large_model_undisturbed(tmp_path)
 
 
-@pytest.mark.more
 def test_second_failure_before_a_new_step_changes_no_bit(tmp_path: Path) -> None:
     config = with_args(TASK, "--width=40000", "--norm=false")
     first, later = StepGate(tmp_path, 0), StepGate(tmp_path, 13)
@@ -105,7 +100,7 @@ def test_second_failure_before_a_new_step_changes_no_bit(tmp_path: Path) -> None
     assert checkpoint_digests(tmp_path / "job", STEPS) == run_undisturbed(tmp_path, config)
 
 
-@pytest.mark.parametrize("shard", ["full", *more("none")])
+@pytest.mark.parametrize("shard", ["full", "none"])
 def test_ranks_complete_the_snapshot_of_pods_that_have_exited(tmp_path: Path, shard: str) -> None:
     """Pod 0 stores its parts, and pods 1 and 2 are lost. Only the memory of pod 3 has the state of rank 1."""
     config = replace(with_args(TASK, "--norm=false"), strategy=strategy_from_json({"parallelism": {"shard": shard}}))

@@ -21,7 +21,6 @@ from disttrain_runtime.checkpoint.fence import LOCK, read_holder
 from disttrain_runtime.checkpoint.locks import file_lock
 from disttrain_runtime.checkpoint.volume import Volume
 from disttrain_runtime.rank.heartbeat import HeartbeatPage
-from support.cases import more
 from support.harness.gloo_ranks import DEADLINE, Ranks, StepGate, checkpoint_digests
 from support.scenarios.jobs import list_restores, with_args, with_gates
 from support.scenarios.recovery import STEPS, TASK, WORLD, run_undisturbed
@@ -49,7 +48,7 @@ def block_saves(folder: Path, config: RunConfig, **options: Any) -> Iterator[tup
         yield ranks, gate, lock
 
 
-@pytest.mark.parametrize(("victim", "number"), [(1, signal.SIGKILL), *more((0, signal.SIGKILL), (1, signal.SIGTERM))])
+@pytest.mark.parametrize(("victim", "number"), [(1, signal.SIGKILL), (0, signal.SIGKILL), (1, signal.SIGTERM)])
 def test_next_group_repeats_interrupted_save(tmp_path: Path, victim: int, number: int) -> None:
     """The group trains on and recovers while the save of step 10 waits. The next one does not wait for step 20."""
     dying, volume = StepGate(tmp_path, 13), Volume(tmp_path / "job")
@@ -79,7 +78,6 @@ def test_next_group_repeats_interrupted_save(tmp_path: Path, victim: int, number
     assert checkpoint_digests(tmp_path / "job", STEPS) == run_undisturbed(tmp_path, SAVING)
 
 
-@pytest.mark.more
 def test_error_is_reported_before_save_ends(tmp_path: Path) -> None:
     config = replace(SAVING, entrypoint="support.tasks.interrupted:build_failing", args=(f"--gate_dir={tmp_path}",))
     with block_saves(tmp_path, config) as (ranks, _, lock):

@@ -11,14 +11,13 @@ pytest.importorskip("torch")
 
 from disttrain_contract.env import JOB_SECRET
 from disttrain_contract.messages import Failure, Restore
-from support.cases import more
 from support.harness.gloo_ranks import Ranks, StepGate, checkpoint_digests
 from support.scenarios.recovery import STEPS, TASK, WORLD, run_undisturbed
 
 pytestmark = [pytest.mark.torch, pytest.mark.timeout(120)]
 
 
-@pytest.mark.parametrize("victim", [1, *more(0)])
+@pytest.mark.parametrize("victim", [1, 0])
 def test_replacement_with_wrong_secret_gets_no_state(tmp_path: Path, victim: int) -> None:
     """As rank 0, the stranger also hosts the store."""
     config, gate = replace(TASK, args=(*TASK.args, "--norm=false")), StepGate(tmp_path, 13)

@@ -86,12 +86,12 @@ def copy_own_state(join_group, factory, overlay):
     [
         (zero, True, False),
         (fsdp, True, True),
-        pytest.param(adamw, False, True, marks=pytest.mark.more),
-        pytest.param(zero_with_buckets, True, False, marks=pytest.mark.more),
-        pytest.param(fsdp_with_other_placements, True, True, marks=pytest.mark.more),
-        pytest.param(fsdp_8bit, True, False, marks=pytest.mark.more),
-        pytest.param(muon, True, True, marks=pytest.mark.more),
-        pytest.param(distributed_muon, True, False, marks=pytest.mark.more),
+        (adamw, False, True),
+        (zero_with_buckets, True, False),
+        (fsdp_with_other_placements, True, True),
+        (fsdp_8bit, True, False),
+        (muon, True, True),
+        (distributed_muon, True, False),
     ],
 )
 def test_own_state_is_exact(factory, is_per_rank, is_plain):
@@ -114,6 +114,5 @@ def load_first_shard(join_group):
     return "loaded"
 
 
-@pytest.mark.more
 def test_shard_of_another_rank_is_refused():
     assert run_on_ranks(2, load_first_shard) == ["loaded", "refused"]

@@ -58,7 +58,6 @@ def wait_for_name(name: Callable[[], str], expected: str) -> None:
         time.sleep(0.02)
 
 
-@pytest.mark.more
 def test_process_is_named_after_its_rank() -> None:
     with start_worker(**rank_variables(1, 2)) as name:
         wait_for_name(name, "rank-1")

@@ -13,7 +13,7 @@ from disttrain_contract.strategy import Parallelism, StrategyConfig
 from support.harness.agent_server import Rig
 from support.harness.planner_loop import PlannerLoop
 
-pytestmark = [pytest.mark.torch, pytest.mark.more]
+pytestmark = pytest.mark.torch
 
 SITECUSTOMIZE = """
 import fcntl, os, pathlib, signal, sys

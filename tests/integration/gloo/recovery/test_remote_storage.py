@@ -53,7 +53,6 @@ def test_empty_volume_resumes_from_remote_storage(tmp_path: Path) -> None:
     assert checkpoint_digests(tmp_path / "job", STEPS) == undisturbed
 
 
-@pytest.mark.more
 def test_unusable_remote_storage_prevents_fresh_start(tmp_path: Path) -> None:
     (tmp_path / "tier").write_text("not a folder")
     reports = run(tmp_path / "a", tmp_path / "job", config(STEPS, f"file://{tmp_path}/tier"), [74, 1]).reports

@@ -18,7 +18,6 @@ from disttrain_runtime.checkpoint.previous_run import check_previous_run, read_r
 from disttrain_runtime.checkpoint.volume import Volume
 from disttrain_runtime.config import from_command_line
 from disttrain_runtime.errors import RunChangedError
-from support.cases import more
 from support.harness.agent_process import AgentProcess, until
 from support.harness.agent_server import Rig
 from support.harness.agents import UID, assignment
@@ -60,7 +59,7 @@ def job_dir(finished: Path, tmp_path: Path) -> Path:
     return tmp_path / "job"
 
 
-@pytest.mark.parametrize("place", ["job", *more("remote")])
+@pytest.mark.parametrize("place", ["job", "remote"])
 def test_changed_args_stop_before_training(job_dir: Path, tmp_path: Path, place: str) -> None:
     if place == "remote":
         shutil.rmtree(job_dir)
@@ -72,7 +71,6 @@ def test_changed_args_stop_before_training(job_dir: Path, tmp_path: Path, place:
     assert not ranks.reports.restores and read_files(tmp_path / place) == before
 
 
-@pytest.mark.more
 def test_unchanged_rerun_reports_the_earlier_model(job_dir: Path) -> None:
     ranks = run_job(job_dir, "second", build_config("--steps=8"))
     assert ranks.exit_codes == [0, 0] and not ranks.reports.checkpoints
@@ -80,7 +78,6 @@ def test_unchanged_rerun_reports_the_earlier_model(job_dir: Path) -> None:
     assert ranks.reports.progress.step == 8
 
 
-@pytest.mark.more
 def test_always_continues_and_updates_the_record(job_dir: Path) -> None:
     first = read_record(job_dir)
     other_model = run_job(job_dir, "second", build_config("--steps=8", "--width=8", resume="Always"))
@@ -90,7 +87,6 @@ def test_always_continues_and_updates_the_record(job_dir: Path) -> None:
     assert read_record(job_dir) == replace(first, job_uid="third", args=("--steps=12",))
 
 
-@pytest.mark.more
 def test_never_trains_from_step_0_once(job_dir: Path, tmp_path: Path) -> None:
     old, args = checkpoint_digests(job_dir, 8), ("--steps=4", "--noise=0.5")
     fresh = build_config(*args, resume="Never", remote=f"file://{tmp_path}/remote")
@@ -115,7 +111,6 @@ def test_local_runs_are_checked_on_every_start(job_dir: Path) -> None:
     assert from_command_line([*words, "--resume", "Always"], {}).run.checkpoint.resume == "Always"
 
 
-@pytest.mark.more
 async def test_agent_refuses_a_changed_digest_and_leaves_the_logs(job_dir: Path, tmp_path: Path, rig: Rig) -> None:
     record = json.loads((job_dir / "run.json").read_text()) | {"image": "", "image_digest": "sha256:aaaa"}
     (job_dir / "run.json").write_text(json.dumps(record))

@@ -19,7 +19,6 @@ from disttrain_contract.env import CheckpointConfig, RunConfig
 from disttrain_contract.failures import FailureClass
 from disttrain_contract.messages import Failure, RecoveryReport, Restore
 from disttrain_contract.strategy import StrategyConfig
-from support.cases import more
 from support.harness.gloo_ranks import Ranks, StepGate, checkpoint_digests
 from support.scenarios.basic import expected_ledger
 from support.scenarios.jobs import list_restores, run_job, stop_ranks, with_gates
@@ -57,9 +56,9 @@ def lose_rank_1(ranks: Ranks) -> None:
         assert ranks.wait_for_exit() == [0] * WORLD, ranks.output(0)
 
 
-@pytest.mark.quick
 @pytest.mark.parametrize(
-    ("victim", "every", "step", "extra"), [(0, 5, 10, ()), *more((1, 1, 13, ()), (0, 5, 10, ("--width=20000",)))]
+    ("victim", "every", "step", "extra"),
+    [pytest.param(0, 5, 10, (), marks=pytest.mark.quick), (1, 1, 13, ("--width=20000",))],
 )
 def test_killed_rank_changes_no_bit(tmp_path: Path, victim: int, every: int, step: int, extra: tuple[str, ...]) -> None:
     """This includes rank 0, which hosts the store, reports progress and saves checkpoints, and large buffers."""
@@ -88,7 +87,6 @@ def test_default_interval_changes_no_bit(tmp_path: Path) -> None:
     assert checkpoint_digests(tmp_path / "job", STEPS) == run_undisturbed(tmp_path)
 
 
-@pytest.mark.more
 def test_resized_cache_buffer_changes_no_bit(tmp_path: Path) -> None:
     """The previous step was the last of its epoch and had a smaller batch, so the cached mask has another size."""
     config = replace(TASK, args=(*TASK.args, "--cached=true"))
@@ -98,7 +96,6 @@ def test_resized_cache_buffer_changes_no_bit(tmp_path: Path) -> None:
     assert checkpoint_digests(tmp_path / "job", STEPS) == run_undisturbed(tmp_path, config)
 
 
-@pytest.mark.more
 def test_kill_between_microbatches_changes_no_bit(tmp_path: Path) -> None:
     """The gate counts calls of the loss, of which each step has two."""
     config = replace(TASK, strategy=StrategyConfig(accumulate=2))
@@ -108,7 +105,6 @@ def test_kill_between_microbatches_changes_no_bit(tmp_path: Path) -> None:
     assert checkpoint_digests(tmp_path / "job", STEPS) == run_undisturbed(tmp_path, config)
 
 
-@pytest.mark.more
 def test_quantized_moments_survive_kill_and_checkpoint(tmp_path: Path) -> None:
     """With float32 in place of torchao's 8-bit moments, the weights would differ from the next step on."""
     config = RunConfig(
@@ -130,7 +126,6 @@ def test_quantized_moments_survive_kill_and_checkpoint(tmp_path: Path) -> None:
         assert set(re.findall(r"moments: (\w+)", each.output(1))) == {"OptimState8bit"}
 
 
-@pytest.mark.more
 def test_three_deaths_in_a_row(tmp_path: Path) -> None:
     """One rank dies during the rendezvous, so the third incarnation replaces the second."""
     early, dying = StepGate(tmp_path, 3), StepGate(tmp_path, 14)
@@ -153,7 +148,6 @@ def test_three_deaths_in_a_row(tmp_path: Path) -> None:
     assert checkpoint_digests(tmp_path / "job", STEPS) == run_undisturbed(tmp_path)
 
 
-@pytest.mark.more
 def test_all_but_one_die(tmp_path: Path) -> None:
     ranks, _ = start_paused(tmp_path, pause_step=16, snapshot_steps=1)
     with ranks:
@@ -165,7 +159,6 @@ def test_all_but_one_die(tmp_path: Path) -> None:
     assert checkpoint_digests(tmp_path / "job", STEPS) == run_undisturbed(tmp_path)
 
 
-@pytest.mark.more
 def test_sigterm_after_recovery_saves_checkpoint(tmp_path: Path) -> None:
     ranks, gate = start_paused(tmp_path, pause_step=9, snapshot_steps=1)
     with ranks:
@@ -179,7 +172,6 @@ def test_sigterm_after_recovery_saves_checkpoint(tmp_path: Path) -> None:
     assert ranks.reports.checkpoints[-1].step in (19, 20)
 
 
-@pytest.mark.more
 def test_peer_death_after_sigterm_keeps_snapshot(tmp_path: Path) -> None:
     ranks, gate = start_paused(tmp_path, pause_step=11, snapshot_steps=1)
     with ranks:
@@ -212,7 +204,6 @@ def test_shrinking_and_growing_uses_each_sample_once(tmp_path: Path) -> None:
     assert abs(seen - expected_ledger(44, 8, 18).numpy()).max() < 1e-5
 
 
-@pytest.mark.more
 def test_group_shrinks_to_one_rank_from_memory(tmp_path: Path) -> None:
     config = with_gates(TASK, tmp_path, [7], rank=1)
     with Ranks(tmp_path / "logs", config, 2, job_dir=tmp_path / "job", supervised=True, snapshot_steps=1) as ranks:
@@ -223,7 +214,6 @@ def test_group_shrinks_to_one_rank_from_memory(tmp_path: Path) -> None:
     assert list_restores(ranks)[1:] == [(7, "memory")]
 
 
-@pytest.mark.more
 def test_single_rank_grows_without_volume(tmp_path: Path) -> None:
     """Without noise and dropout, the result does not depend on the number of ranks."""
     config = RunConfig(entrypoint=TASK.entrypoint, args=(*TASK.args, *PLAIN, "--noise=0", "--dropout=0"), elastic=True)

@@ -77,7 +77,6 @@ def test_sigterm_loses_no_step_and_resumes_bit_identically(tmp_path: Path, undis
     assert checkpoint_digests(tmp_path / "job", STEPS) == undisturbed
 
 
-@pytest.mark.more
 def test_stop_at_committed_step_does_not_save_again(tmp_path: Path) -> None:
     ranks = interrupt(tmp_path, signal.SIGTERM, fault_step=8)
     assert [c.step for c in ranks.reports.checkpoints] in ([5, 10], [5, 9])
@@ -95,7 +94,6 @@ def test_corrupt_checkpoint_falls_back_to_previous(tmp_path: Path, undisturbed: 
     assert checkpoint_digests(tmp_path / "job", STEPS) == undisturbed
 
 
-@pytest.mark.more
 def test_finished_job_only_reports_when_restarted(tmp_path: Path) -> None:
     finish(tmp_path, tmp_path / "job")
     reports = finish(tmp_path, tmp_path / "job", incarnation=2).reports

@@ -7,7 +7,7 @@ import pytest
 from disttrain_contract.messages import Finding
 from support.harness.script_job import ScriptJob, save_every
 
-pytestmark = [pytest.mark.torch, pytest.mark.more]
+pytestmark = pytest.mark.torch
 
 TOY = """
 import os, torch, torch.distributed as dist

@@ -85,21 +85,18 @@ def test_replacement_continues_from_state_of_stream(tmp_path: Path) -> None:
     assert_trained_on(tmp_path, cut(range(200)))
 
 
-@pytest.mark.more
 def test_resize_keeps_batches(tmp_path: Path) -> None:
     job = replace(make_job("plain", "--samples=100", "--loaders=2"), elastic=True)
     run_with_failure(tmp_path, job, sample=59, victim=2, world=3, to=2, snapshot_steps=1)
     assert_trained_on(tmp_path, cut(range(100)) + cut(range(99, -1, -1)))
 
 
-@pytest.mark.more
 def test_inexact_state_is_not_trusted(tmp_path: Path) -> None:
     ranks = run_with_failure(tmp_path, make_job("inexact"), sample=22 * BATCH_SIZE, victim=0, snapshot_steps=1)
     assert "read from its start instead" in ranks.output(0)
     assert_trained_on(tmp_path, cut(range(200)))
 
 
-@pytest.mark.more
 @pytest.mark.parametrize(("step", "source"), [(10, "volume"), (15, "memory")])
 def test_sharded_model_rewinds_stream(tmp_path: Path, step: int, source: str) -> None:
     job = replace(
@@ -111,7 +108,6 @@ def test_sharded_model_rewinds_stream(tmp_path: Path, step: int, source: str) ->
     assert_trained_on(tmp_path, cut(range(200)))
 
 
-@pytest.mark.more
 def test_local_steps_rewind_stream(tmp_path: Path) -> None:
     """The gradients do not depend on the weights, so the average of the replicas is the result of one process."""
     job = with_strategy(make_job("stateful"), synchronization=Synchronization(method="modelAveraging", every_steps=7))
@@ -120,7 +116,6 @@ def test_local_steps_rewind_stream(tmp_path: Path) -> None:
     assert_trained_on(tmp_path, cut(range(200)))
 
 
-@pytest.mark.more
 def test_part_continues_after_its_only_reader_dies(tmp_path: Path) -> None:
     """The second part ends after 11 steps, the first after 23, and then both begin again."""
     ranks = run_with_failure(tmp_path, make_job("parts", "--samples=100"), sample=60, victim=0, snapshot_steps=1)
@@ -128,7 +123,6 @@ def test_part_continues_after_its_only_reader_dies(tmp_path: Path) -> None:
     assert_trained_on(tmp_path, 2 * cut_parts(100))
 
 
-@pytest.mark.more
 @pytest.mark.parametrize("kind", ["stateful", "endless"])
 def test_checkpoint_resumes_on_other_number_of_ranks(tmp_path: Path, kind: str) -> None:
     run_job(tmp_path, "baseline", make_job(kind, "--samples=70"), 1)
@@ -143,7 +137,6 @@ def assert_refused(folder: Path, job: RunConfig, message: str, world: int = 2, i
     assert ranks.reports.all_failed_with(message), ranks.output(0)
 
 
-@pytest.mark.more
 def test_resize_of_parts_is_refused_and_loses_nothing(tmp_path: Path) -> None:
     run_job(tmp_path, "job", make_job("parts", "--steps=19"), 2)
     assert_refused(tmp_path, make_job("parts"), "split into 2 parts and would now be split into 3", 3, incarnation=2)
@@ -152,7 +145,6 @@ def test_resize_of_parts_is_refused_and_loses_nothing(tmp_path: Path) -> None:
     assert_trained_on(tmp_path, cut_parts(200))
 
 
-@pytest.mark.more
 def test_changed_stream_is_refused(tmp_path: Path) -> None:
     run_job(tmp_path, "job", make_job("stateful", "--steps=19"), 1)
     assert_refused(tmp_path, make_job("stateful", "--samples=50"), "yields other samples", 1, incarnation=2)
@@ -162,7 +154,6 @@ PRIVATE = StrategyConfig(privacy=Privacy(noise_multiplier=1.0, max_grad_norm=1.0
 GOSSIP = Synchronization(method="gossip")
 
 
-@pytest.mark.more
 @pytest.mark.parametrize(
     ("job", "message", "world"),
     [
@@ -179,7 +170,6 @@ def test_unsuitable_stream_is_refused(tmp_path: Path, job: RunConfig, message: s
     assert_refused(tmp_path, job, message, world)
 
 
-@pytest.mark.more
 def test_shuffled_parts_see_each_sample_once(tmp_path: Path) -> None:
     job = make_job("shuffled-parts", f"--samples={STEPS * BATCH_SIZE}")
     run_job(tmp_path, "job", job, 2)
@@ -191,7 +181,6 @@ def test_shuffled_parts_see_each_sample_once(tmp_path: Path) -> None:
     assert torch.equal(load_weights(tmp_path), expected)
 
 
-@pytest.mark.more
 def test_ended_part_keeps_running_statistics(tmp_path: Path) -> None:
     run_job(tmp_path, "job", RunConfig(entrypoint="support.tasks.streams:build_with_short_part"), 2)
     assert load_checkpoint(tmp_path, "job", 10)["model"]["0.num_batches_tracked"] == 2

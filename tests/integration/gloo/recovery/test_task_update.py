@@ -14,13 +14,12 @@ from disttrain_contract.env import CheckpointConfig, RunConfig
 from disttrain_contract.failures import FailureClass
 from disttrain_contract.messages import RecoveryReport
 from disttrain_contract.strategy import Parallelism, StrategyConfig
-from support.cases import more
 from support.harness.gloo_ranks import Ranks
 
 pytestmark = [pytest.mark.torch, pytest.mark.timeout(120)]
 
 
-@pytest.mark.parametrize(("source", "step"), [("memory", 4), *more(("volume", 3))])
+@pytest.mark.parametrize(("source", "step"), [("memory", 4), ("volume", 3)])
 def test_new_rate_takes_effect(tmp_path: Path, source: str, step: int) -> None:
     checkpoint = CheckpointConfig(every_steps=3, asynchronous=False)
     run = RunConfig(entrypoint="support.tasks.rates:build", checkpoint=checkpoint, snapshot_every_steps=4)
@@ -38,7 +37,7 @@ def test_new_rate_takes_effect(tmp_path: Path, source: str, step: int) -> None:
     assert not report.not_restored and not report.difference
 
 
-@pytest.mark.parametrize(("edit", "is_refused"), [("RATE = 0.5", True), *more(("RATE = 0.01  # A comment.", False))])
+@pytest.mark.parametrize(("edit", "is_refused"), [("RATE = 0.5", True), ("RATE = 0.01  # A comment.", False)])
 def test_new_job_continues_only_the_same_code(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, edit: str, is_refused: bool
 ) -> None:
@@ -56,7 +55,6 @@ def test_new_job_continues_only_the_same_code(
         assert codes == [0] and ranks.reports.restores[-1].step == 3
 
 
-@pytest.mark.more
 def test_unchanged_task_with_sliced_dropout_repeats_its_steps(tmp_path: Path) -> None:
     run = RunConfig(entrypoint="support.tasks.rates:build", strategy=StrategyConfig(parallelism=Parallelism(tensor=2)))
     with Ranks(tmp_path, run, 2, job_dir=tmp_path / "job", supervised=True, snapshot_steps=4) as ranks:

@@ -70,7 +70,6 @@ def train_with_late_rank(logs: Path, name: str, *args: str) -> None:
     assert "was late" in output and ranks.reports.progress.step == 6
 
 
-@pytest.mark.more
 @pytest.mark.parametrize("name", ["gossip", "asyncRing", "parameterServer", "1f1b", "zeroBubble"])
 def test_training_waits_for_late_rank(tmp_path: Path, name: str) -> None:
     train_with_late_rank(tmp_path, name, "--delay", str(DELAY_SECONDS))
@@ -101,7 +100,6 @@ def transfer_from_late_rank(join_group: JoinGroup) -> list[float]:
     return values.tolist()
 
 
-@pytest.mark.more
 def test_state_transfer_and_subgroups_wait_for_late_rank() -> None:
     assert run_on_ranks(2, transfer_from_late_rank) == [[0.0, 1.0, 1.0], [7.0, 1.0, 1.0]]
 
@@ -127,7 +125,6 @@ def reconnect_after_missing_peer(join_group: JoinGroup) -> tuple[str, list[int]]
     return message, group.all_gather_int(group.rank)
 
 
-@pytest.mark.more
 def test_connect_gives_up_on_missing_peer_and_can_be_retried() -> None:
     (message, ranks), _ = run_on_ranks(2, reconnect_after_missing_peer)
     assert "did not connect to each other within 1 s" in message

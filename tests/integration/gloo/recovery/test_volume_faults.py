@@ -17,7 +17,6 @@ import pytest
 pytest.importorskip("torch")
 
 from disttrain_contract.messages import RESULT_NOT_STORED, CheckpointProblem, Restore
-from support.cases import more
 from support.harness.gloo_ranks import USER, Ranks, StepGate
 from support.scenarios.recovery import VOLUME_TASK
 
@@ -99,7 +98,7 @@ def start_with_gates(
     ("fill", "words"),
     [
         (SmallDisk.fill, "the checkpoint volume is full (0.0 MB free"),
-        *more((SmallDisk.use_up_inodes, "the checkpoint volume is full (no inode free")),
+        (SmallDisk.use_up_inodes, "the checkpoint volume is full (no inode free"),
     ],
 )
 def test_saving_resumes_after_disk_was_full(
@@ -118,7 +117,6 @@ def test_saving_resumes_after_disk_was_full(
     assert sorted(p.name for p in (disk.path / "job" / "checkpoints").iterdir()) == ["step-00000020", "step-00000024"]
 
 
-@pytest.mark.more
 @pytest.mark.parametrize("trouble", ["full", "read-only"])
 def test_new_rank_zero_continues_on_unwritable_volume(tmp_path: Path, disk: SmallDisk, trouble: str) -> None:
     with start_with_gates(tmp_path, disk.path / "job", 7, 9, supervised=True, snapshot_steps=1) as (
@@ -139,7 +137,6 @@ def test_new_rank_zero_continues_on_unwritable_volume(tmp_path: Path, disk: Smal
     assert ranks.reports.checkpoints[-1].incarnation == 2
 
 
-@pytest.mark.more
 def test_unsaved_result_fails_job(tmp_path: Path, disk: SmallDisk) -> None:
     with start_with_gates(tmp_path, disk.path / "job", 22) as (ranks, (gate,)):
         with gate:
@@ -150,7 +147,6 @@ def test_unsaved_result_fails_job(tmp_path: Path, disk: SmallDisk) -> None:
     assert "step 24 could not be saved" in problem.message and "resume from step 20" in problem.message
 
 
-@pytest.mark.more
 def test_detached_volume_is_reported_and_fails_job(tmp_path: Path, disk: SmallDisk) -> None:
     with start_with_gates(tmp_path, disk.path / "job", 7) as (ranks, (gate,)):
         with gate:
@@ -161,7 +157,6 @@ def test_detached_volume_is_reported_and_fails_job(tmp_path: Path, disk: SmallDi
     assert list(disk.path.iterdir()) == [], "nothing is saved into the folder that was under the volume"
 
 
-@pytest.mark.more
 def test_volume_of_another_user_fails_early_with_advice(tmp_path: Path) -> None:
     """The volume belongs to root, and the rank runs as another user."""
     if os.geteuid():
@@ -175,7 +170,6 @@ def test_volume_of_another_user_fails_early_with_advice(tmp_path: Path) -> None:
     assert "read-only" in message and "Permission denied" in message and "fsGroup" in message
 
 
-@pytest.mark.more
 @pytest.mark.parametrize(
     ("damage", "words"),
     [

@@ -80,7 +80,6 @@ def freeze_during_training(folder: Path, disk: HangingDisk, *later: int) -> Iter
             disk.thaw()  # A process that is blocked on it cannot be killed.
 
 
-@pytest.mark.more
 def test_saving_resumes_after_volume_hung(tmp_path: Path, disk: HangingDisk) -> None:
     second = StepGate(tmp_path, step=18)
     with freeze_during_training(tmp_path, disk, 18) as ranks:

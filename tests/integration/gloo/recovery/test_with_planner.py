@@ -13,7 +13,6 @@ import pytest
 from disttrain_contract.env import RunConfig
 from disttrain_contract.strategy import METHODS, Parallelism, StrategyConfig, Synchronization
 from disttrain_runtime.agent.ranks.rank_lookup import find_ranks
-from support.cases import more
 from support.harness.agent_server import Rig
 from support.harness.planner_loop import PlannerLoop
 
@@ -36,7 +35,7 @@ CLASSES = {"SIGKILL": "Signal", "SIGSTOP": "Hang"}
 
 
 @pytest.mark.parametrize(
-    ("strategy", "fault"), [("shard", "SIGKILL"), *more(("parameterServer", "SIGKILL"), ("pipeline", "SIGSTOP"))]
+    ("strategy", "fault"), [("shard", "SIGKILL"), ("parameterServer", "SIGKILL"), ("pipeline", "SIGSTOP")]
 )
 async def test_signaled_rank_is_recovered(rig: Rig, tmp_path: Path, strategy: str, fault: str) -> None:
     with closing(PlannerLoop(rig, tmp_path, RUNS[strategy])) as loop:
@@ -48,7 +47,6 @@ async def test_signaled_rank_is_recovered(rig: Rig, tmp_path: Path, strategy: st
     assert (status.last_recovery.method, status.last_recovery.fallback) == ("Memory", None)
 
 
-@pytest.mark.more
 @pytest.mark.parametrize("strategy", ["allReduce", "modelAveraging"])
 async def test_resize_without_volume_loses_no_step(rig: Rig, tmp_path: Path, strategy: str) -> None:
     run = replace(RUNS[strategy], processes_per_worker=1, elastic=True)
@@ -62,7 +60,6 @@ async def test_resize_without_volume_loses_no_step(rig: Rig, tmp_path: Path, str
     assert (loop.status.recoveries, loop.status.lost_steps) == (0, None)
 
 
-@pytest.mark.more
 async def test_partition_of_sharded_job_is_detected(rig: Rig, tmp_path: Path) -> None:
     run = replace(RUNS["shard"], processes_per_worker=1)
     with closing(PlannerLoop(rig, tmp_path, run, workers=2)) as loop:

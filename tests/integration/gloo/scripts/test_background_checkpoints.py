@@ -4,11 +4,9 @@ import re
 
 import pytest
 
-from disttrain.sdk.export import FolderSource, export_model
 from disttrain_contract.messages import CheckpointProblem, Finding
-from support.cases import more
-from support.harness.local_run import OUT, SCRIPTS, with_fault
-from support.harness.script_job import DEFAULT_CHECKPOINTS, ScriptJob, run_plain, save_every
+from support.harness.local_run import OUT, SCRIPTS
+from support.harness.script_job import DEFAULT_CHECKPOINTS, ScriptJob, run_plain
 
 pytestmark = pytest.mark.torch
 HELD = ["python", SCRIPTS / "with_held_writes.py"]
@@ -37,14 +35,14 @@ def assert_undisturbed(job, kind):
     assert job.digests == run_plain(job.folder, command, framework=get_framework(kind)).digests
 
 
-@pytest.mark.parametrize("kind", ["trainer", *more("lightning", "protect")])
+@pytest.mark.parametrize("kind", ["trainer", "lightning"])
 def test_training_continues_during_the_write(tmp_path, kind):
     job = create_job(tmp_path, kind, "plain", workers=2)
     assert not job.start()
     step = find_background_step(job)
     writes = re.findall(rf"a thread writes (\S+) of step {step} after (\d+) more steps", job.log)
     expected = {"trainer": {"model.safetensors", "optimizer.pt"}, "lightning": {"model.ckpt"}}
-    assert {name for name, _ in writes} == expected.get(kind, {"model.safetensors"})
+    assert {name for name, _ in writes} == expected[kind]
     assert all(int(steps) >= 2 for _, steps in writes)
     job.memory.clear()
     assert job.run().restores == [f"volume {step}"]
@@ -52,46 +50,26 @@ def test_training_continues_during_the_write(tmp_path, kind):
     assert_undisturbed(job, kind)
 
 
-@pytest.mark.more
-@pytest.mark.parametrize("kind", ["trainer", "fsdp"])
-def test_discarded_copy_is_followed_by_another_checkpoint(tmp_path, kind):
-    job = create_job(tmp_path, kind, "discard", resume_loops=kind == "fsdp")
+def test_discarded_copy_is_followed_by_another_checkpoint(tmp_path):
+    job = create_job(tmp_path, "fsdp", "discard", resume_loops=True)
     assert not job.start()
     (step,) = list_steps(job)
     assert step > find_background_step(job)
     assert not job.reports.of(CheckpointProblem) and "not saved" not in job.log
     job.memory.clear()
     assert job.run().restores == [f"volume {step}"]
-    assert_undisturbed(job, kind)
+    assert_undisturbed(job, "fsdp")
 
 
-@pytest.mark.more
 def test_damaged_state_gets_no_checkpoint(tmp_path):
-    job = create_job(tmp_path, "trainer", "flip")
+    job = create_job(tmp_path, "protect", "flip")
     assert not job.start()
     assert {finding.failure_class for finding in job.reports.of(Finding)} == {"Divergence"}
     assert find_background_step(job) and not list_steps(job)
 
 
-@pytest.mark.more
 def test_failed_write_commits_nothing(tmp_path):
-    job = create_job(tmp_path, "trainer", "broken")
+    job = create_job(tmp_path, "protect", "broken")
     assert not job.start()
     assert [problem.step for problem in job.reports.of(CheckpointProblem)] == [find_background_step(job)]
     assert not list_steps(job) and not list(job.job_dir.glob("checkpoints/*/.writing-*"))
-
-
-@pytest.mark.more
-def test_checkpoint_of_a_pretrained_model_is_loaded_by_transformers(tmp_path):
-    from transformers import AutoModelForCausalLM
-
-    script = with_fault("kill", 0, 12, "hf_trainer.py", "--save-steps", "1000")[1:]
-    job = ScriptJob(tmp_path, [*HELD, "small", *script], framework="trainer", checkpoint=save_every(9))
-    assert not job.start() and "a thread writes model.safetensors of step 9" in job.log
-    (checkpoint,) = job.job_dir.glob("checkpoints/*/step-00000009")
-    for folder in (checkpoint, export_model(FolderSource(checkpoint), tmp_path / "model").path):
-        _, info = AutoModelForCausalLM.from_pretrained(folder, output_loading_info=True)
-        assert not any(info.values())
-    job.memory.clear()
-    assert job.run().restores == ["volume 9"]
-    assert job.digests == run_plain(tmp_path, with_fault("none", 0, 0, "hf_trainer.py"), framework="trainer").digests

@@ -6,7 +6,7 @@ from disttrain_contract.messages import Finding, Progress
 from support.harness.local_run import OUT, SCRIPTS
 from support.harness.script_job import ScriptJob, run_plain
 
-pytestmark = [pytest.mark.torch, pytest.mark.more]
+pytestmark = pytest.mark.torch
 
 
 def run_job(folder, kind, fault, framework=None):

@@ -5,7 +5,6 @@ from statistics import median
 
 import pytest
 
-from support.cases import more
 from support.harness.local_run import SCRIPTS
 from support.harness.script_job import ScriptJob, run_plain
 
@@ -22,7 +21,7 @@ def list_costs(ends):
     return [(min(each), sum(each) - min(each) * EVERY_STEPS) for each in intervals]
 
 
-@pytest.mark.parametrize("client", ["loop", *more("trainer")])
+@pytest.mark.parametrize("client", ["loop", "trainer"])
 def test_calls_of_a_step_and_of_a_snapshot(tmp_path, client):
     def read_costs(name):
         return list_costs([float(line) for line in (tmp_path / name).read_text().split()])

@@ -25,19 +25,16 @@ def list_findings(job):
     return [(finding.failure_class, finding.ranks) for finding in dict.fromkeys(job.reports.of(Finding))]
 
 
-@pytest.mark.more
 def test_returning_nan_names_its_rank(tmp_path):
     job = create_job(tmp_path, CLIENT, {"DAMAGE": "nan:11:1 nan:11:2"}).run(failures=2)
     assert list_findings(job) == [("NonFinite", ()), ("NonFinite", (1,))]
 
 
-@pytest.mark.more
 def test_infinite_moment_is_healed(tmp_path):
     job = create_job(tmp_path, CLIENT, {"DAMAGE": "moment:11:1"}, ranks=3).run(failures=1)
     assert list_findings(job) == [("NonFinite", (1,))] and len(set(re.findall(r"digest=(\w+)", job.log))) == 1
 
 
-@pytest.mark.more
 @pytest.mark.parametrize("source", ["memory", "volume"])
 def test_only_real_nan_restarts_the_ranks(tmp_path, source):
     """The script saves the NaN, and GradScaler then skips all further updates."""
@@ -53,7 +50,6 @@ def test_collapsed_loss_scale_is_healed(tmp_path):
     assert job.digests == run_plain(tmp_path, ODD_LOOP).digests
 
 
-@pytest.mark.more
 @pytest.mark.parametrize(("checkpoint_steps", "is_saved"), [(100, False), (7, True)])
 def test_skipped_steps_are_repeated_or_reported(tmp_path, checkpoint_steps, is_saved):
     job = create_job(tmp_path, ODD_LOOP, {"BAD_GRADIENT_STEP": "16", "FUSED": "1"}, checkpoint_steps)
@@ -62,7 +58,6 @@ def test_skipped_steps_are_repeated_or_reported(tmp_path, checkpoint_steps, is_s
     assert ("GradScaler had skipped" in str(job.recovery)) == is_saved
 
 
-@pytest.mark.more
 def test_nan_in_one_shard_is_not_saved(tmp_path):
     job = create_job(
         tmp_path, with_fault("none", 0, 0, "large_loop.py", "fsdp", "--nan-step=16"), {}, checkpoint=save_every(8)
@@ -72,7 +67,6 @@ def test_nan_in_one_shard_is_not_saved(tmp_path):
     assert [path.name for path in job.job_dir.glob("checkpoints/*/step-*")] == ["step-00000008"]
 
 
-@pytest.mark.more
 @pytest.mark.parametrize("framework", [pytest.param(None, id="loop"), "trainer", "lightning"])
 def test_save_at_spike_keeps_earlier_checkpoint(tmp_path, framework):
     command = ["python", SCRIPTS / f"clients/with_{framework or 'loop'}.py"]
@@ -83,7 +77,6 @@ def test_save_at_spike_keeps_earlier_checkpoint(tmp_path, framework):
     assert list(job.job_dir.glob("checkpoints/*/step-00000020"))
 
 
-@pytest.mark.more
 def test_chosen_step_needs_a_checkpoint(tmp_path):
     create_job(tmp_path, CLIENT, {}).run()
     job = create_job(tmp_path, CLIENT, {}, checkpoint=save_every(7, resume_from_step=3))
@@ -91,7 +84,6 @@ def test_chosen_step_needs_a_checkpoint(tmp_path):
     assert job.reports.all_failed_with("that step has no checkpoint. Choose one of")
 
 
-@pytest.mark.more
 @pytest.mark.parametrize("framework", ["trainer", "lightning"])
 def test_nan_and_flip_in_last_step_are_healed(tmp_path, framework):
     command, options = ["python", SCRIPTS / f"clients/with_{framework}.py"], {"framework": framework, "ranks": 3}

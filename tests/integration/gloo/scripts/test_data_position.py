@@ -11,7 +11,7 @@ from support.harness.script_job import (
     run_plain,
 )
 
-pytestmark = [pytest.mark.torch, pytest.mark.more]
+pytestmark = pytest.mark.torch
 
 
 def describe_program(arguments):

@@ -6,11 +6,10 @@ import re
 import pytest
 
 from disttrain_contract.messages import Failure
-from support.cases import more
 from support.harness.local_run import SCRIPTS
 from support.harness.script_job import ScriptJob, save_every, write_earlier
 
-pytestmark = [pytest.mark.torch, pytest.mark.parametrize("framework", ["trainer", *more("lightning")])]
+pytestmark = [pytest.mark.torch, pytest.mark.parametrize("framework", ["trainer", "lightning"])]
 
 
 def create_job(folder, framework, resume="Always", ranks=2, **settings):
@@ -49,7 +48,7 @@ def test_rate_in_a_mounted_file_takes_effect_within_a_job(tmp_path, framework):
     assert not job.not_restored and not job.recovery.difference
 
 
-@pytest.mark.parametrize("ranks", [2, *more(1)])
+@pytest.mark.parametrize("ranks", [2, 1])
 def test_same_samples_in_smaller_batches_are_no_damage(tmp_path, framework, ranks):
     assert not create_job(tmp_path, framework, ranks=ranks, fails_at=6).start()
     halved = create_job(tmp_path, framework, ranks=ranks, batch=4, accumulation=2).run()

@@ -6,7 +6,7 @@ from support.harness.local_run import SCRIPTS
 from support.harness.script_job import ScriptJob, run_plain, save_every
 from support.scenarios.loops import assert_forward_state
 
-pytestmark = [pytest.mark.torch, pytest.mark.more]
+pytestmark = pytest.mark.torch
 
 
 def test_every_kind_of_state_is_restored(tmp_path):

@@ -7,7 +7,7 @@ import pytest
 from support.harness.local_run import SCRIPTS
 from support.harness.script_job import ScriptJob
 
-pytestmark = [pytest.mark.torch, pytest.mark.more]
+pytestmark = pytest.mark.torch
 
 
 def test_loop_frees_model_data_and_workers(tmp_path):

@@ -8,7 +8,6 @@ import pytest
 from disttrain_contract.env import RunConfig
 from disttrain_contract.messages import CheckpointProblem
 from disttrain_operator.parsing.observe_spec import parse_strategy
-from support.cases import more
 from support.harness.gloo_ranks import Ranks
 from support.harness.local_run import SCRIPTS
 from support.harness.script_job import ScriptJob, save_every
@@ -41,7 +40,7 @@ def list_steps(folder):
     return sorted(int(path.name.removeprefix("step-")) for path in folder.glob("job/checkpoints/**/step-*"))
 
 
-@pytest.mark.parametrize("shard", ["none", *more("full")])
+@pytest.mark.parametrize("shard", ["none", "full"])
 def test_older_checkpoints_make_room(tmp_path, resize, shard):
     resize(15)
     with start_task(tmp_path, shard) as ranks:
@@ -51,7 +50,6 @@ def test_older_checkpoints_make_room(tmp_path, resize, shard):
     assert "deleted the checkpoint of step 10 to make room" in log and "was not saved" not in log
 
 
-@pytest.mark.more
 @pytest.mark.parametrize("shard", ["none", "full"])
 def test_result_waits_for_room(tmp_path, resize, shard):
     resize(7)
@@ -66,7 +64,6 @@ def test_result_waits_for_room(tmp_path, resize, shard):
     assert list_steps(tmp_path) == [10, 60]
 
 
-@pytest.mark.more
 def test_torch_save_makes_room_and_then_waits(tmp_path, resize):
     def enlarge_during_wait():
         if "by-file.pt waits for room" in job.log:
@@ -79,7 +76,6 @@ def test_torch_save_makes_room_and_then_waits(tmp_path, resize):
     assert list_steps(tmp_path) in ([50], [60])
 
 
-@pytest.mark.more
 def test_trainer_limit_applies(tmp_path, resize):
     resize(44)
     job = create_job(tmp_path, "trainer", "1").run()
@@ -87,7 +83,6 @@ def test_trainer_limit_applies(tmp_path, resize):
     assert (job.job_dir / "out/checkpoint-60/optimizer.pt").exists()
 
 
-@pytest.mark.more
 def test_save_model_makes_room(tmp_path, resize):
     resize(54)
     job = create_job(tmp_path, "trainer", "6", keep=5).run()

@@ -8,7 +8,6 @@ import pytest
 
 from disttrain_contract.failures import FailureClass
 from disttrain_contract.messages import Failure
-from support.cases import more
 from support.harness.local_run import SCRIPTS
 from support.harness.script_job import ScriptJob, run_plain, save_every
 
@@ -51,7 +50,6 @@ def test_last_complete_checkpoint_is_kept_and_taken(tmp_path):
     assert {path.name for path in job.job_dir.glob("previous/*/step-*")} == {"step-00000020", "step-00000024"}
 
 
-@pytest.mark.more
 def test_own_resume_precedes_step_zero(tmp_path):
     job = submit(tmp_path, "hook", "1@27", "own.pt", every_steps=1000).run(failures=2)
     assert job.restores[-1] == "script 24" and job.digests == compute_digests(tmp_path, "hook")
@@ -87,9 +85,8 @@ def test_lost_state_that_draws_other_random_numbers_leads_back(tmp_path):
     ("kind", "cause"),
     [
         ("timer", "the random numbers from step 14 on (rank 1)"),
-        *more(
-            ("early-timer", "the random numbers from step 13 on (rank 1)"), ("device", "the kind of device (rank 0)")
-        ),
+        ("early-timer", "the random numbers from step 13 on (rank 1)"),
+        ("device", "the kind of device (rank 0)"),
     ],
 )
 def test_other_input_needs_no_second_repetition(tmp_path, kind, cause):
@@ -97,7 +94,7 @@ def test_other_input_needs_no_second_repetition(tmp_path, kind, cause):
     assert job.restores == ["memory 12"] and cause in job.not_restored
 
 
-@pytest.mark.parametrize("kind", ["augmented-offset", *more("augmented")])
+@pytest.mark.parametrize("kind", ["augmented-offset", "augmented"])
 def test_unseeded_augmentation_does_not_hide_lost_state(tmp_path, kind):
     is_lost = kind.endswith("offset")
     job = submit(tmp_path, kind, "1@14").run(failures=2 + is_lost)
@@ -117,7 +114,6 @@ def fill_spools(folder):
         path.touch()
 
 
-@pytest.mark.more
 def test_own_save_that_has_used_up_input_precedes_an_older_snapshot(tmp_path):
     fill_spools(tmp_path)
     job = submit(tmp_path, "spool", "0@16", "own.pt", every_steps=1000).run(failures=2)
@@ -144,7 +140,6 @@ def test_incomplete_checkpoint_that_does_not_fit_leads_back(tmp_path):
     assert later.restores[-1] == "volume 8" and later.digests == compute_digests(tmp_path, "pruned")
 
 
-@pytest.mark.more
 def test_steps_after_a_stop_confirm_the_state(tmp_path):
     first = submit(tmp_path, "plain", "1@never", every_steps=1000)
     stop_after(first, 10)

@@ -2,7 +2,6 @@
 
 import pytest
 
-from support.cases import more
 from support.harness.local_run import OUT, SCRIPTS
 from support.harness.script_job import DEFAULT_CHECKPOINTS, ScriptJob, save_every
 
@@ -17,7 +16,7 @@ def assert_result_is_loaded(job):
     assert job.digests == digests and not job.not_restored
 
 
-@pytest.mark.parametrize("case", ["protect SIGTERM", *more("trainer SIGKILL", "lightning SIGKILL")])
+@pytest.mark.parametrize("case", ["protect SIGTERM", "trainer SIGKILL", "lightning SIGKILL"])
 def test_result_is_committed_before_the_script_continues(tmp_path, case):
     kind, signal = case.split()
     command = ["python", SCRIPTS / "with_slow_result.py", signal, *SCRIPT, kind]
@@ -28,7 +27,6 @@ def test_result_is_committed_before_the_script_continues(tmp_path, case):
     assert_result_is_loaded(job)
 
 
-@pytest.mark.more
 def test_result_survives_a_write_into_the_checkpoint_of_the_script(tmp_path):
     command = ["python", *SCRIPT, "saving_trainer"]
     job = ScriptJob(tmp_path, command, framework="trainer", checkpoint=DEFAULT_CHECKPOINTS, snapshot_every_steps=7)
@@ -39,7 +37,6 @@ def test_result_survives_a_write_into_the_checkpoint_of_the_script(tmp_path):
     assert_result_is_loaded(job)
 
 
-@pytest.mark.more
 def test_result_replaces_a_checkpoint_of_the_same_step(tmp_path):
     job = ScriptJob(tmp_path, ["python", *SCRIPT, "protect"], framework=None, checkpoint=save_every(14))
     assert_result_is_loaded(job.run())

@@ -5,7 +5,7 @@ import pytest
 from support.harness.local_run import OUT, SCRIPTS
 from support.harness.script_job import ScriptJob, run_plain, save_every
 
-pytestmark = [pytest.mark.torch, pytest.mark.more]
+pytestmark = pytest.mark.torch
 
 
 def recover(folder, kind, source="memory", **settings):

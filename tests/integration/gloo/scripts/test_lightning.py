@@ -14,7 +14,7 @@ from support.harness.script_job import (
     save_every,
 )
 
-pytestmark = [pytest.mark.torch, pytest.mark.more]
+pytestmark = pytest.mark.torch
 
 
 @pytest.fixture(scope="module")

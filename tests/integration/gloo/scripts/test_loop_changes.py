@@ -10,7 +10,7 @@ from disttrain_contract.messages import Failure, FailureClass, RecoveryReport
 from support.harness.local_run import SCRIPTS
 from support.harness.script_job import ScriptJob, run_plain, save_every
 
-pytestmark = [pytest.mark.torch, pytest.mark.more]
+pytestmark = pytest.mark.torch
 SCRIPT = SCRIPTS / "loop_changes.py"
 TYPO = {"in model.parameters()]": "in modle.parameters()]", "LR = ": "\n\nLR = "}
 BUG = {"reach(step)": "reach(step)\n        assert step != 14"}

@@ -6,7 +6,7 @@ from disttrain_contract.env import CheckpointConfig
 from support.harness.local_run import OUT, SCRIPTS, count_repeated_steps
 from support.harness.script_job import ScriptJob, run_plain
 
-pytestmark = [pytest.mark.torch, pytest.mark.more]
+pytestmark = pytest.mark.torch
 SCRIPT = SCRIPTS / "loop_snapshots.py"
 COMMAND = ["python", SCRIPT, "--output-dir", OUT]
 DEFAULT_INTERVAL = {"every_seconds": 600, "has_default_interval": True}

@@ -5,7 +5,7 @@ import pytest
 from support.harness.local_run import OUT, SCRIPTS
 from support.harness.script_job import ScriptJob, run_plain, save_every
 
-pytestmark = [pytest.mark.torch, pytest.mark.more]
+pytestmark = pytest.mark.torch
 
 SHAPES = {
     "iterator": ("1:forward:4 0:evaluation:8 1:update:11 wait:forward:18", [3, 8, 10], 15),

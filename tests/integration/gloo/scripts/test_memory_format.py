@@ -6,7 +6,7 @@ import pytest
 
 from support.harness.script_job import ScriptJob, save_every
 
-pytestmark = [pytest.mark.torch, pytest.mark.more]
+pytestmark = pytest.mark.torch
 
 PROGRAM = """
 import os, pathlib, torch

@@ -5,7 +5,6 @@ import re
 import pytest
 
 from disttrain_contract.messages import Failure
-from support.cases import more
 from support.harness.local_run import SCRIPTS
 from support.harness.script_job import ScriptJob, save_every, write_earlier
 
@@ -60,7 +59,8 @@ def list_rates(job):
     ("client", "source", "rate"),
     [
         ("loop", "memory 20", READ),
-        *more(("loop", "volume 15", READ_ON_RANK_ZERO), ("trainer", "memory 20", READ_ON_RANK_ZERO)),
+        ("loop", "volume 15", READ_ON_RANK_ZERO),
+        ("trainer", "memory 20", READ_ON_RANK_ZERO),
     ],
     ids=["loop", "loop on rank zero", "trainer on rank zero"],
 )
@@ -77,7 +77,7 @@ def test_edited_file_takes_effect(tmp_path, client, source, rate):
     assert "the effect of the edit of rate.txt" in job.recovery.unchecked
 
 
-@pytest.mark.parametrize("client", ["trainer", *more("loop")])
+@pytest.mark.parametrize("client", ["trainer", "loop"])
 def test_edited_script_takes_effect(tmp_path, client):
     write_script(tmp_path, "0.01")
     job = fail_once(tmp_path, client)
@@ -87,7 +87,6 @@ def test_edited_script_takes_effect(tmp_path, client):
     assert not job.not_restored and not job.recovery.difference
 
 
-@pytest.mark.more
 def test_journal_of_a_search_is_no_edit(tmp_path):
     write_script(tmp_path, DRAW)
     write_earlier(tmp_path / "notes.yaml", "unrelated: 0.1")
@@ -96,7 +95,6 @@ def test_journal_of_a_search_is_no_edit(tmp_path):
     assert job.run().restores == [] and list_rates(job) == ["0.005", "0.005"]
 
 
-@pytest.mark.more
 @pytest.mark.parametrize("client", ["loop", "trainer"])
 def test_edit_that_has_reached_one_pod_waits_for_the_other(tmp_path, client):
     # The ranks share the machine, so each has a job directory of its own while it reads the file.

@@ -8,7 +8,7 @@ from disttrain_contract.messages import Failure, Finding
 from support.harness.local_run import SCRIPTS, with_fault
 from support.harness.script_job import ScriptJob, run_plain
 
-pytestmark = [pytest.mark.torch, pytest.mark.more]
+pytestmark = pytest.mark.torch
 
 
 def test_steps_of_many_optimizers(tmp_path):

@@ -66,7 +66,6 @@ def test_only_the_job_itself_can_draw_its_noise_again(tmp_path: Path) -> None:
     assert not [path for path in (job.job_dir / "logs").rglob("*") if path.is_file() and seven in path.read_bytes()]
 
 
-@pytest.mark.more
 def test_seed_in_the_script_keeps_its_noise(tmp_path: Path) -> None:
     job = create_job(tmp_path, "its own", "20300101").run()
     plain = run_plain(tmp_path, ["python", tmp_path / "train.py", "20300101"], ranks=1, env={"SECRET": ""})

@@ -6,7 +6,6 @@ from pathlib import Path
 import pytest
 import torch
 
-from support.cases import more
 from support.harness.local_run import SCRIPTS, with_fault
 from support.harness.script_job import ScriptJob, run_plain
 
@@ -43,7 +42,7 @@ def list_first_steps(job):
     return list(map(int, re.findall(r"rank 1 begins at step (\d+)", job.log)))
 
 
-@pytest.mark.parametrize("way", ["rotate", *more("folder", "bytes", "pickle", "link", "swap")])
+@pytest.mark.parametrize("way", ["rotate", "folder", "bytes", "pickle", "link", "swap"])
 def test_interrupted_save_resumes_from_previous_one(tmp_path, way):
     job = create_job(tmp_path, way).run(failures=2 if way == "pickle" else 1)
     assert list_first_steps(job) == [0, 20]
@@ -53,7 +52,7 @@ def test_interrupted_save_resumes_from_previous_one(tmp_path, way):
     assert not list(job.job_dir.rglob("backup-*")) and " is off" not in job.log
 
 
-@pytest.mark.parametrize("way", ["flag", *more("clean")])
+@pytest.mark.parametrize("way", ["flag", "clean"])
 def test_starting_over_keeps_later_save(tmp_path, way):
     job = create_job(tmp_path, way).run(failures=1)
     (place,) = re.findall(r"up to step 30 are kept in (\S+)", job.reports.restores[-1].kept)
@@ -61,7 +60,6 @@ def test_starting_over_keeps_later_save(tmp_path, way):
     assert torch.load(job.job_dir / "out/state.pt")["step"] == 40
 
 
-@pytest.mark.more
 def test_saves_are_protected_in_resumable_loop(tmp_path):
     job = create_job(tmp_path, "folder", resume_loops=True, snapshot_every_steps=9).run(failures=1)
     assert list_first_steps(job) == [0, 20]
@@ -70,14 +68,12 @@ def test_saves_are_protected_in_resumable_loop(tmp_path):
     assert not list(job.job_dir.rglob("kept-*"))
 
 
-@pytest.mark.more
 def test_snapshot_wins_over_older_save(tmp_path):
     job = create_job(tmp_path, "between", resume_loops=True, snapshot_every_steps=9).run(failures=1)
     assert (list_first_steps(job), job.reports.progress.step) == ([0, 30], 40)
     job.assert_restored("memory", 36, repeated_steps=2)
 
 
-@pytest.mark.more
 @pytest.mark.parametrize("writer", ["path", "rename", "safetensors", "file"])
 def test_interrupted_save_is_undone_only_if_loaded_files_differ(tmp_path, writer):
     command = with_fault("none", 0, 0, "several_files.py", "--writer", writer)
@@ -89,7 +85,6 @@ def test_interrupted_save_is_undone_only_if_loaded_files_differ(tmp_path, writer
     assert not list(job.job_dir.rglob("backup-*")) and " is off" not in job.log
 
 
-@pytest.mark.more
 def test_mixed_save_without_backups_is_refused(tmp_path):
     job = ScriptJob(tmp_path, with_fault("none", 0, 0, "several_files.py", "--no-room", "--kill", "15:optimizer-0.pt"))
     assert not job.start() and not job.start()
@@ -99,7 +94,6 @@ def test_mixed_save_without_backups_is_refused(tmp_path):
     assert "resumed rank" not in job.log
 
 
-@pytest.mark.more
 def test_kill_in_accelerate_save_resumes_from_previous_one(tmp_path):
     job = ScriptJob(tmp_path, with_fault("kill-save", 0, 3, "accelerate_loop.py", "--resume")).run(failures=1)
     assert job.reports.restores[-1].step == 10
@@ -107,7 +101,6 @@ def test_kill_in_accelerate_save_resumes_from_previous_one(tmp_path):
     assert job.digests == run_plain(tmp_path, with_fault("none", 0, 0, "accelerate_loop.py")).digests
 
 
-@pytest.mark.more
 def test_partly_overwritten_accelerate_folder_is_put_back(tmp_path):
     job = ScriptJob(tmp_path, ["python", "-c", OVERWRITES], ranks=1)
     assert any(job.start() for _ in range(3))

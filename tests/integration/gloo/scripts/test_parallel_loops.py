@@ -9,7 +9,7 @@ from support.harness.local_run import SCRIPTS
 from support.harness.script_job import ScriptJob, run_plain, save_every
 from support.scenarios.loops import assert_export
 
-pytestmark = [pytest.mark.torch, pytest.mark.more]
+pytestmark = pytest.mark.torch
 
 EXPORTED = {
     "stages": [("stages.0.",), ("stages.1.",)],

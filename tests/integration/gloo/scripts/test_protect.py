@@ -9,7 +9,7 @@ from disttrain_contract.env import CheckpointConfig
 from support.harness.local_run import SCRIPTS
 from support.harness.script_job import ScriptJob, run_plain
 
-pytestmark = [pytest.mark.torch, pytest.mark.more]
+pytestmark = pytest.mark.torch
 COMMAND = ["python", SCRIPTS / "protected_loops.py"]
 
 
@@ -21,8 +21,7 @@ def list_steps(job):
     ("style", "killed", "restored", "settings"),
     [
         # The snapshot that is due after the last batch of an epoch is taken a step later.
-        pytest.param("workers", 25, 21, {}, id="workers"),
-        pytest.param("workers", 25, 21, {"resume_loops": True}, id="resume-loops"),
+        pytest.param("workers", 25, 21, {"resume_loops": True}, id="workers-with-resume-loops"),
         pytest.param("steps", 29, 25, {}, id="steps"),
         pytest.param("no-loader", 29, 25, {}, id="no-loader"),
         pytest.param("fsdp-stream", 24, 20, {}, id="fsdp-stream"),

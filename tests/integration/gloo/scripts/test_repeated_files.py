@@ -6,7 +6,7 @@ from support.harness.local_run import SCRIPTS
 from support.harness.script_job import ScriptJob, save_every
 from support.written_files import assert_written_files
 
-pytestmark = [pytest.mark.torch, pytest.mark.more]
+pytestmark = pytest.mark.torch
 
 
 def create_job(folder, framework, faults, checkpoint):

@@ -5,7 +5,6 @@ import re
 import pytest
 
 from disttrain_contract.messages import RecoveryReport
-from support.cases import more
 from support.harness.local_run import OUT, SCRIPTS
 from support.harness.script_job import ScriptJob, run_plain, save_every
 
@@ -32,7 +31,7 @@ def compute_digests(folder, arguments):
     return run_plain(folder, build_command(arguments)).digests
 
 
-@pytest.mark.parametrize("kind", ["folds-skipped", *more("folds-in-while", "folds-repeated")])
+@pytest.mark.parametrize("kind", ["folds-skipped", "folds-in-while", "folds-repeated"])
 def test_each_fold_gets_its_own_state(tmp_path, kind):
     job = submit(tmp_path, kind, "1@12 1@18").run(failures=2)
     assert job.digests == compute_digests(tmp_path, "folds-skipped")
@@ -41,7 +40,6 @@ def test_each_fold_gets_its_own_state(tmp_path, kind):
     assert "before its last save" not in job.log
 
 
-@pytest.mark.more
 def test_renumbered_fold_restarts_with_warning(tmp_path):
     job = submit(tmp_path, "folds-renumbered", "1@12").run(failures=1)
     assert job.digests == compute_digests(tmp_path, "folds-skipped")
@@ -53,13 +51,11 @@ def test_renumbered_fold_restarts_with_warning(tmp_path):
     ("first", "second", "policy"),
     [
         ("own-resume --epochs=4 --raise-at=25", f"own-resume --epochs=4 {LOWER_LR}", "Always"),
-        *more(
-            ("own-resume", "own-resume --epochs=4", "Always"),
-            (*["own-resume --epochs=4 --epochs-per-run=2"] * 2, "IfUnchanged"),
-            ("cosine --epochs=1", "cosine", "Always"),
-            ("warm-start", "warm-start", "IfUnchanged"),
-            ("plain --epochs-per-run=1", "plain", "Always"),
-        ),
+        ("own-resume", "own-resume --epochs=4", "Always"),
+        (*["own-resume --epochs=4 --epochs-per-run=2"] * 2, "IfUnchanged"),
+        ("cosine --epochs=1", "cosine", "Always"),
+        ("warm-start", "warm-start", "IfUnchanged"),
+        ("plain --epochs-per-run=1", "plain", "Always"),
     ],
 )
 def test_second_run_trains_as_without_runtime(tmp_path, first, second, policy):
@@ -73,7 +69,6 @@ def test_second_run_trains_as_without_runtime(tmp_path, first, second, policy):
     assert (list_steps(job.log), job.digests) == (list_steps(control.log), control.digests)
 
 
-@pytest.mark.more
 def test_more_epochs_continue_from_the_result(tmp_path):
     submit(tmp_path, "plain").run()
     job = submit(tmp_path, "plain --epochs=4", "1@27", resume="Always").run(failures=1)
@@ -82,7 +77,6 @@ def test_more_epochs_continue_from_the_result(tmp_path):
     assert "args.epochs" in str(job.reports.of(RecoveryReport))
 
 
-@pytest.mark.more
 def test_unchanged_run_has_nothing_to_train(tmp_path):
     first = submit(tmp_path, "plain").run()
     for policy in ("IfUnchanged", "Always"):
@@ -91,7 +85,6 @@ def test_unchanged_run_has_nothing_to_train(tmp_path):
         assert job.reports.restores[-1].inherited_path and job.reports.progress.step == 20
 
 
-@pytest.mark.more
 def test_new_learning_rate_scales_the_schedule(tmp_path):
     assert not submit(tmp_path, "plain --epochs=4 --raise-at=25", every_steps=4).start()
     job = submit(tmp_path, f"plain --epochs=4 {LOWER_LR}", resume="Always").run()
@@ -100,21 +93,18 @@ def test_new_learning_rate_scales_the_schedule(tmp_path):
     assert "args.lr" in str(job.recovery)
 
 
-@pytest.mark.more
 def test_other_trial_does_not_get_the_state_in_memory(tmp_path):
     job = submit(tmp_path, "drawn-lr", "1@8", every_steps=4)
     assert job.run(failures=1).restores == []
     assert job.digests == compute_digests(tmp_path, f"plain {LOWER_LR}")
 
 
-@pytest.mark.more
 def test_local_steps_cause_no_restart(tmp_path):
     job = submit(tmp_path, "local-steps", every_steps=5, snapshot_steps=1).run()
     assert job.digests == compute_digests(tmp_path, "local-steps")
     assert "the weights differ between the ranks" in job.instrumentation.message
 
 
-@pytest.mark.more
 def test_loop_with_slow_batches_continues(tmp_path):
     job = submit(tmp_path, "slow-batches --epochs=1", "1@10", snapshot_steps=7).run(failures=1)
     job.assert_restored("memory", 7, repeated_steps=2)

@@ -8,7 +8,6 @@ from support.harness.script_job import ScriptJob, run_plain
 from support.scenarios.resizes import list_records, measure_weight_error
 
 pytestmark = pytest.mark.torch
-more = pytest.mark.more
 FRAMEWORKS = ["trainer", "lightning"]
 
 
@@ -32,20 +31,20 @@ def list_worker_counts(job):
     ("framework", "options", "sizes", "stops"),
     [
         ("lightning", "", [2, 1], "4"),
-        pytest.param("trainer", "", [4, 2, 1, 4], "3 7 12", marks=more),
-        pytest.param("lightning", "", [4, 2, 1, 4], "3 7 12", marks=more),
-        pytest.param("trainer", "--derived-batch --drop-last --max-steps 11", [4, 1, 2], "4 7", marks=more),
-        pytest.param("lightning", "--derived-batch --own-sampler --max-steps 13", [4, 1, 2], "5 7", marks=more),
-        pytest.param("trainer", "--samples 45 --accumulation 3", [2, 3, 1], "2 5", marks=more),
-        pytest.param("trainer", "--fsdp --accumulation 1 --epochs 1", [4, 2], "4", marks=more),
-        pytest.param("trainer", "--samples 23", [1, 2], "4", marks=more),
-        pytest.param("lightning", "--samples 49 --accumulation 3 --drop-last", [2, 3], "5", marks=more),
-        pytest.param("trainer", "--loss own --samples 64", [2, 1, 4], "5 11", marks=more),
-        pytest.param("trainer", "--stages --epochs 2", [2, 1], "4", marks=more),
-        pytest.param("lightning", "--stages --epochs 2", [2, 1], "4", marks=more),
-        pytest.param("trainer", "--derived-schedule", [2, 1], "4", marks=more),
-        pytest.param("trainer", "--loss added", [2, 1], "5", marks=more),
-        pytest.param("lightning", "--limit-validation", [2, 1], "5", marks=more),
+        ("trainer", "", [4, 2, 1, 4], "3 7 12"),
+        ("lightning", "", [4, 2, 1, 4], "3 7 12"),
+        ("trainer", "--derived-batch --drop-last --max-steps 11", [4, 1, 2], "4 7"),
+        ("lightning", "--derived-batch --own-sampler --max-steps 13", [4, 1, 2], "5 7"),
+        ("trainer", "--samples 45 --accumulation 3", [2, 3, 1], "2 5"),
+        ("trainer", "--fsdp --accumulation 1 --epochs 1", [4, 2], "4"),
+        ("trainer", "--samples 23", [1, 2], "4"),
+        ("lightning", "--samples 49 --accumulation 3 --drop-last", [2, 3], "5"),
+        ("trainer", "--loss own --samples 64", [2, 1, 4], "5 11"),
+        ("trainer", "--stages --epochs 2", [2, 1], "4"),
+        ("lightning", "--stages --epochs 2", [2, 1], "4"),
+        ("trainer", "--derived-schedule", [2, 1], "4"),
+        ("trainer", "--loss added", [2, 1], "5"),
+        ("lightning", "--limit-validation", [2, 1], "5"),
     ],
 )
 def test_resize_keeps_updates(tmp_path, framework, options, sizes, stops):
@@ -61,7 +60,6 @@ def test_resize_keeps_updates(tmp_path, framework, options, sizes, stops):
     assert all(RESIZED in report.unchecked for report in job.reports.of(RecoveryReport))
 
 
-@more
 @pytest.mark.parametrize("framework", FRAMEWORKS)
 def test_uneven_size_is_refused_and_state_is_kept(tmp_path, framework):
     job = stop_early(tmp_path, framework, "", 2, "4")
@@ -73,7 +71,6 @@ def test_uneven_size_is_refused_and_state_is_kept(tmp_path, framework):
     assert job.not_restored
 
 
-@more
 @pytest.mark.parametrize(("framework", "cause"), [("trainer", "a stream"), ("lightning", "not one DataLoader")])
 def test_stream_keeps_its_size(tmp_path, framework, cause):
     job = stop_early(tmp_path, framework, "--stream --max-steps 8", 2, "4")
@@ -83,7 +80,6 @@ def test_stream_keeps_its_size(tmp_path, framework, cause):
     assert f"cannot keep the global batch of the saved state, because the data is {cause}" in job.log
 
 
-@more
 def test_schedule_from_world_size_is_refused(tmp_path):
     job = stop_early(tmp_path, "lightning", "--derived-schedule", 2, "4")
     job.resize(1)
@@ -91,7 +87,6 @@ def test_schedule_from_world_size_is_refused(tmp_path):
     assert "computes its learning rate schedule from the number of ranks. The state is kept" in job.log
 
 
-@more
 @pytest.mark.parametrize("framework", FRAMEWORKS)
 def test_new_job_keeps_the_settings_of_the_original_size(tmp_path, framework):
     command = build_command(framework, "--derived-length")
@@ -107,9 +102,9 @@ def test_new_job_keeps_the_settings_of_the_original_size(tmp_path, framework):
     ("framework", "options", "cause"),
     [
         ("lightning", "--loss constant", "the loss of an update has changed"),
-        pytest.param("trainer", "--loss constant", "the loss of an update has changed", marks=more),
-        pytest.param("lightning", "--own-rate", "the learning rate of an update has changed", marks=more),
-        pytest.param("lightning", "--teacher --accumulation 1", "changes weights in each batch", marks=more),
+        ("trainer", "--loss constant", "the loss of an update has changed"),
+        ("lightning", "--own-rate", "the learning rate of an update has changed"),
+        ("lightning", "--teacher --accumulation 1", "changes weights in each batch"),
     ],
 )
 def test_other_outcome_is_refused_and_state_is_kept(tmp_path, framework, options, cause):
@@ -122,7 +117,6 @@ def test_other_outcome_is_refused_and_state_is_kept(tmp_path, framework, options
     assert measure_weight_error(job.job_dir / "out", plain.job_dir / "out") < 1e-4
 
 
-@more
 def test_elastic_job_with_other_outcome_waits_for_its_workers(tmp_path):
     job = stop_early(tmp_path, "lightning", "--loss constant", 2, "5")
     job.resize(1)
@@ -130,7 +124,6 @@ def test_elastic_job_with_other_outcome_waits_for_its_workers(tmp_path):
     assert job.instrumentation.awaits_workers and job.instrumentation.worker_counts == (2,)
 
 
-@more
 @pytest.mark.parametrize("option", ["--teacher", "--moving-buffer"])
 def test_teacher_that_moves_in_each_batch_keeps_the_size(tmp_path, option):
     job = stop_early(tmp_path, "lightning", f"{option} --samples 64", 2, "5")
@@ -139,7 +132,6 @@ def test_teacher_that_moves_in_each_batch_keeps_the_size(tmp_path, option):
     assert not job.start() and "changes weights in each batch" in job.log
 
 
-@more
 @pytest.mark.parametrize("framework", FRAMEWORKS)
 def test_noisy_loss_continues_unchecked(tmp_path, framework):
     job = stop_early(tmp_path, framework, "--noise --loss own", 2, "17")
@@ -147,7 +139,6 @@ def test_noisy_loss_continues_unchecked(tmp_path, framework):
     assert any("the loss" in each for each in job.run().recovery.unchecked)
 
 
-@more
 def test_partial_group_does_not_begin_training(tmp_path):
     job = ScriptJob(tmp_path, build_command("lightning"), ranks=1, framework="lightning")
 
@@ -159,7 +150,6 @@ def test_partial_group_does_not_begin_training(tmp_path):
     assert not list_records(job.log)
 
 
-@more
 def test_second_fit_gets_the_original_accumulation(tmp_path):
     job = stop_early(tmp_path, "lightning", "--epochs 1 --more-epochs 1", 2, "4")
     job.resize(1)

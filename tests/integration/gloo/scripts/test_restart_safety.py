@@ -2,7 +2,6 @@
 
 import pytest
 
-from support.cases import chosen
 from support.harness.script_job import ScriptJob
 
 pytestmark = pytest.mark.torch
@@ -67,7 +66,7 @@ for step in range(12):
 }
 
 
-@pytest.mark.parametrize("why", chosen(UNREPEATABLE, "from a socket"))
+@pytest.mark.parametrize("why", UNREPEATABLE)
 def test_reason_for_unsafe_restart(tmp_path, why):
     (tmp_path / "train.py").write_text(SET_UP + UNREPEATABLE[why])
     job = ScriptJob(tmp_path, ["python", "train.py"], ranks=1, resume_loops=True, snapshot_every_steps=5).run()

@@ -1,9 +1,9 @@
-"""A state continues only its own training: each client, from memory and from the volume, for each kind of change.
+"""A state continues only its own training, with each client, from memory and from the volume.
 
-`test_continuation.py` has all kinds for the decision alone, and `test_task_update.py` has the client `Task`.
+`test_continuation.py` has all combinations for the decision alone, so each client gets only some of the changes here.
+`test_task_update.py` has the client `Task`.
 """
 
-import itertools
 import json
 import re
 
@@ -26,17 +26,6 @@ DRAWS = {
     "drawn rate": {"rate": 0.002},
     "drawn dropout": {"dropout": 0.3},
 }
-CLIENTS = ["trainer", "lightning", "loop", "protect"]
-QUICK = {
-    ("lightning", "memory", "drawn rate"),
-    ("lightning", "volume", "name"),
-    ("loop", "memory", "module"),
-    ("protect", "module"),
-}
-
-
-def list_cases(*columns):
-    return [pytest.param(*row, marks=[] if row in QUICK else pytest.mark.more) for row in itertools.product(*columns)]
 
 
 def create_job(folder, client, **checkpoint):
@@ -65,7 +54,24 @@ def list_rates(job):
     return re.findall(r"rate=(\S+)", job.log)
 
 
-@pytest.mark.parametrize(("client", "source", "change"), list_cases(CLIENTS, ["memory", "volume"], [*EDITS, *DRAWS]))
+@pytest.mark.parametrize(
+    ("client", "source", "change"),
+    [
+        ("trainer", "memory", "module"),
+        ("trainer", "memory", "name"),
+        ("trainer", "volume", "drawn dropout"),
+        ("lightning", "memory", "drawn rate"),
+        ("lightning", "volume", "name"),
+        ("lightning", "volume", "edited rate"),
+        ("loop", "memory", "module"),
+        ("loop", "memory", "drawn dropout"),
+        ("loop", "volume", "comment"),
+        ("loop", "volume", "edited rate"),
+        ("protect", "memory", "comment"),
+        ("protect", "memory", "edited rate"),
+        ("protect", "volume", "drawn rate"),
+    ],
+)
 def test_restart(tmp_path, client, source, change):
     job = fail_once(tmp_path, client)
     earlier = len(list_rates(job))
@@ -84,7 +90,6 @@ def test_restart(tmp_path, client, source, change):
         assert job.restores == [f"{source} 3"] and not job.not_restored and not job.recovery.difference
 
 
-@pytest.mark.more
 @pytest.mark.parametrize(("search", "restores"), [({}, ["memory 3"]), ({"library": "optuna"}, [])])
 def test_other_word_begins_again_only_in_a_search(tmp_path, search, restores):
     job = fail_once(tmp_path, "lightning")
@@ -93,7 +98,10 @@ def test_other_word_begins_again_only_in_a_search(tmp_path, search, restores):
     assert search or any("model.word" in each for each in job.recovery.unchecked)
 
 
-@pytest.mark.parametrize(("client", "change"), list_cases(CLIENTS, [*EDITS, "name"]))
+@pytest.mark.parametrize(
+    ("client", "change"),
+    [("trainer", "name"), ("lightning", "edited rate"), ("loop", "comment"), ("protect", "module")],
+)
 def test_new_job(tmp_path, client, change):
     fail_once(tmp_path, client)
     job = create_job(tmp_path, client)
@@ -108,9 +116,10 @@ def test_new_job(tmp_path, client, change):
     assert list_rates(job) == ["0.002" if change == "edited rate" else "0.01"] * 9
 
 
-@pytest.mark.more
-@pytest.mark.parametrize("client", ["trainer", "lightning"])
-@pytest.mark.parametrize(("change", "steps"), [("name", 0), ("drawn rate", 12), ("drawn dropout", 12)])
+@pytest.mark.parametrize(
+    ("client", "change", "steps"),
+    [("trainer", "name", 0), ("trainer", "drawn dropout", 12), ("lightning", "drawn rate", 12)],
+)
 def test_result(tmp_path, client, change, steps):
     job = fail_once(tmp_path, client).run()
     earlier = len(list_rates(job))

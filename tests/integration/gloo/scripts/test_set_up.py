@@ -39,14 +39,12 @@ def test_folders_seeds_and_clock_survive_restarts(tmp_path):
     assert job.digests == run_plain(tmp_path, ["python", SCRIPTS / "loop_set_up.py", "--output-dir", OUT]).digests
 
 
-@pytest.mark.more
 def test_kill_during_set_up_loses_no_file(tmp_path):
     job = create_job(tmp_path, "set-up 19 set-up", "--unseeded").run(failures=3)
     job.assert_restored("memory", 15, repeated_steps=3)
     assert_one_folder(tmp_path / "out")
 
 
-@pytest.mark.more
 def test_resubmitted_job_keeps_split_and_folders(tmp_path):
     first = create_job(tmp_path, "19", "--unseeded", checkpoint=save_every(5))
     assert not first.start()

@@ -30,7 +30,6 @@ def remove_joined_weights(checkpoint: Path) -> None:
     (checkpoint / "manifest.json").write_text(json.dumps(manifest | {"digest": digest_manifest(manifest)}))
 
 
-@pytest.mark.more
 @pytest.mark.parametrize(
     ("sharding", "kind", "is_joined"),
     [

@@ -9,7 +9,7 @@ from disttrain_contract.env import CheckpointConfig
 from support.harness.local_run import OUT, SCRIPTS, with_fault
 from support.harness.script_job import ScriptJob, run_plain
 
-pytestmark = [pytest.mark.torch, pytest.mark.more]
+pytestmark = pytest.mark.torch
 
 BACKGROUND_SAVES = """
 import os, sys, torch, torch.distributed.checkpoint as dcp

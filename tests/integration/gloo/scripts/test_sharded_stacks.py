@@ -7,7 +7,7 @@ import pytest
 from support.harness.local_run import with_fault
 from support.harness.script_job import ScriptJob, run_plain
 
-pytestmark = [pytest.mark.torch, pytest.mark.more]
+pytestmark = pytest.mark.torch
 
 
 def assert_recovers(folder, line, framework, wrapper, *, completed):

@@ -10,7 +10,7 @@ from disttrain_contract.env import CheckpointConfig
 from support.harness.local_run import SCRIPTS
 from support.harness.script_job import ScriptJob, run_plain
 
-pytestmark = [pytest.mark.torch, pytest.mark.more]
+pytestmark = pytest.mark.torch
 
 COMMAND = ["python", SCRIPTS / "fsdp_faults.py"]
 

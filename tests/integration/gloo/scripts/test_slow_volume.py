@@ -8,7 +8,7 @@ from disttrain_contract.env import CheckpointConfig
 from support.harness.local_run import OUT, SCRIPTS
 from support.harness.script_job import ScriptJob
 
-pytestmark = [pytest.mark.torch, pytest.mark.more]
+pytestmark = pytest.mark.torch
 
 
 def create_job(folder, switch, script, *arguments, **settings):

@@ -10,7 +10,7 @@ from disttrain_operator.parsing.observe_spec import parse_strategy
 from support.harness.local_run import with_fault
 from support.harness.script_job import ScriptJob, save_every
 
-pytestmark = [pytest.mark.torch, pytest.mark.more]
+pytestmark = pytest.mark.torch
 
 
 POWER_SGD = parse_strategy({"compression": {"method": "powerSGD", "rank": 2}})

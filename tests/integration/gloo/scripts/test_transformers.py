@@ -10,7 +10,7 @@ from disttrain_contract.messages import LoggedMetrics
 from support.harness.local_run import OUT, SCRIPTS, count_repeated_steps, with_fault
 from support.harness.script_job import ScriptJob, run_plain, save_every
 
-pytestmark = [pytest.mark.torch, pytest.mark.more]
+pytestmark = pytest.mark.torch
 
 
 def run_recipe(folder, recipe, faults, *, loses_memory_at=None, ranks=2, out=OUT, env=None, **settings):

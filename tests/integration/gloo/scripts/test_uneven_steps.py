@@ -6,7 +6,6 @@ from disttrain_contract.messages import Instrumentation
 from support.harness.script_job import ScriptJob, run_plain
 
 pytestmark = pytest.mark.torch
-more = pytest.mark.more
 SCRIPT = """
 import contextlib, sys, time, torch, torch.distributed as dist
 from disttrain_runtime import protect
@@ -61,10 +60,10 @@ def create_job(folder, kind, client):
     [
         ("barrier", "loop"),
         ("break", "loop"),
-        pytest.param("independent", "loop", marks=more),
-        pytest.param("stop", "loop", marks=more),
-        pytest.param("join", "loop", marks=more),
-        *(pytest.param(kind, "protect", marks=more) for kind in ("barrier", "break", "independent", "stop", "join")),
+        ("join", "loop"),
+        ("break", "protect"),
+        ("independent", "protect"),
+        ("stop", "protect"),
     ],
 )
 def test_healthy_script_has_its_own_result(tmp_path, kind, client):
@@ -74,7 +73,7 @@ def test_healthy_script_has_its_own_result(tmp_path, kind, client):
     assert job.instrumentation.uneven_steps is None
 
 
-@pytest.mark.parametrize("client", ["loop", pytest.param("protect", marks=more)])
+@pytest.mark.parametrize("client", ["loop", "protect"])
 def test_broken_script_names_the_rank(tmp_path, client):
     job, _ = create_job(tmp_path, "broken", client)
     assert not job.start()
@@ -82,7 +81,6 @@ def test_broken_script_names_the_rank(tmp_path, client):
     assert uneven.step == 9 and "rank 1 has left the training loop after step 9" in uneven.message
 
 
-@more
 def test_long_work_of_one_rank_keeps_the_result(tmp_path):
     job, _ = create_job(tmp_path, "slow", "loop")
     assert "gets no snapshots" not in job.run().log

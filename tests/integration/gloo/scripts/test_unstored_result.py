@@ -5,7 +5,6 @@ import subprocess
 import pytest
 
 from disttrain_contract.messages import RESULT_NOT_STORED, Checkpoint, CheckpointProblem
-from support.cases import more
 from support.harness.local_run import SCRIPTS
 from support.harness.script_job import ScriptJob, save_every
 
@@ -39,14 +38,13 @@ def create_job(folder, kind, wait_seconds):
 
 
 @pytest.mark.usefixtures("reopen")
-@pytest.mark.parametrize("kind", ["loop", *more("protect", "trainer", "lightning")])
+@pytest.mark.parametrize("kind", ["loop", "protect", "trainer", "lightning"])
 def test_lost_result_is_reported(tmp_path, kind):
     job = create_job(tmp_path, kind, wait_seconds=1).run()
     problem = job.reports.of(CheckpointProblem)[-1]
     assert (problem.reason, problem.step) == (RESULT_NOT_STORED, 10)
 
 
-@pytest.mark.more
 @pytest.mark.parametrize("kind", ["loop", "lightning"])
 def test_result_waits_for_the_volume(tmp_path, reopen, kind):
     job = create_job(tmp_path, kind, wait_seconds=120)

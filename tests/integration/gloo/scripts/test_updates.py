@@ -9,13 +9,12 @@ import pytest
 from disttrain_contract.agent_protocol import Revision
 from disttrain_runtime.checkpoint.fence import FenceHolder
 from disttrain_runtime.checkpoint.stored_snapshots import SnapshotStore
-from support.cases import more
 from support.harness.local_run import SCRIPTS
 from support.harness.script_job import ScriptJob, run_plain
 
 pytestmark = pytest.mark.torch
 
-CLIENTS = ["loop", *more("trainer")]
+CLIENTS = ["loop", "trainer"]
 FIX = {"param_gruops": "param_groups"}
 
 
@@ -56,7 +55,7 @@ class TypoJob(ScriptJob):
 
 
 @pytest.mark.parametrize("client", CLIENTS)
-@pytest.mark.parametrize("source", ["memory", *more("volume")])
+@pytest.mark.parametrize("source", ["memory", "volume"])
 def test_model_that_does_not_fit_loses_nothing(tmp_path: Path, client: str, source: str) -> None:
     job = TypoJob(tmp_path, client)
     if source == "volume":
@@ -78,7 +77,6 @@ def test_edited_settings_take_effect_and_are_no_damage(tmp_path: Path, client: s
     assert "the effect of the update of the code" in job.recovery.unchecked
 
 
-@pytest.mark.more
 @pytest.mark.parametrize("client", ["loop", "trainer"])
 def test_error_after_training_repeats_no_step(tmp_path: Path, client: str) -> None:
     job = TypoJob(tmp_path, client, FIX | {"hexdigest()": "hex_digest()"})
@@ -88,14 +86,12 @@ def test_error_after_training_repeats_no_step(tmp_path: Path, client: str) -> No
     assert job.digests == run_plain(tmp_path, job.command, framework=job.framework).digests
 
 
-@pytest.mark.more
 @pytest.mark.parametrize("client", ["loop", "trainer"])
 def test_model_may_change_before_there_is_any_state(tmp_path: Path, client: str) -> None:
     job = TypoJob(tmp_path, client, {"nn.Linear(4, WIDTH)": "nn.Linear(5, WIDTH)"})
     assert job.update(FIX) and job.restores == []
 
 
-@pytest.mark.more
 @pytest.mark.parametrize("client", ["loop", "trainer"])
 def test_other_optimizer_loses_nothing(tmp_path: Path, client: str) -> None:
     job = TypoJob(tmp_path, client)

@@ -9,7 +9,7 @@ from disttrain_contract.messages import Instrumentation
 from support.harness.local_run import SCRIPTS, with_fault
 from support.harness.script_job import ScriptJob, run_plain
 
-pytestmark = [pytest.mark.torch, pytest.mark.more]
+pytestmark = pytest.mark.torch
 
 UNTESTED = "import deepspeed\ndeepspeed.__version__ = '0.99.0'\n"
 

@@ -31,7 +31,6 @@ def test_keyword_inputs_determine_saved_rng_state(monkeypatch: pytest.MonkeyPatc
     assert any(leaf is inputs for leaf in tree_leaves(seen))
 
 
-@pytest.mark.more
 def test_deep_model_needs_less_than_a_third_of_the_memory() -> None:
     """Each of the twelve blocks has 17 MB of activations."""
     (stored, _), (recomputed, _) = (

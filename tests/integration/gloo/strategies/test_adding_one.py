@@ -73,7 +73,6 @@ def run_module(tree: Path, *arguments: str) -> str:
     return result.stdout
 
 
-@pytest.mark.more
 def test_documented_method_trains_under_every_plan(tmp_path: Path) -> None:
     add_method_to_copy(tmp_path)
     (tmp_path / "tests" / "test_one_message.py").write_text(TEST)
@@ -82,7 +81,6 @@ def test_documented_method_trains_under_every_plan(tmp_path: Path) -> None:
     assert f"{len(PLANS) + 2} passed" in output
 
 
-@pytest.mark.more
 def test_documented_local_method_trains_under_every_plan(tmp_path: Path) -> None:
     add_method_to_copy(tmp_path, "midrange", LOCAL_MODULE, LOCAL_REGISTRY_LINE)
     (tmp_path / "tests" / "test_midrange.py").write_text(LOCAL_TEST)
@@ -90,7 +88,6 @@ def test_documented_local_method_trains_under_every_plan(tmp_path: Path) -> None
     assert set(re.findall(r"test_matches_formula\[(\w+)\] PASSED", output)) == set(PLANS)
 
 
-@pytest.mark.more
 def test_registry_line_reaches_crd(tmp_path: Path) -> None:
     add_method_to_copy(tmp_path)
     crd = yaml.safe_load(run_module(tmp_path, "disttrain_api.crd"))

@@ -12,7 +12,6 @@ pytest.importorskip("torch")
 import torch
 
 from disttrain_contract.strategy import StrategyConfig
-from support.cases import more
 from support.scenarios.basic import PLAIN, TASK, run, weights
 
 pytestmark = [pytest.mark.torch, pytest.mark.timeout(120)]
@@ -25,7 +24,7 @@ def train(tmp_path: Path, name: str, strategy: StrategyConfig, world: int) -> di
 
 @pytest.mark.parametrize(
     ("world", "strategy"),
-    [(3, StrategyConfig(accumulate=2, max_grad_norm=0.05)), *more((2, StrategyConfig(accumulate=3)))],
+    [(3, StrategyConfig(accumulate=2, max_grad_norm=0.05)), (2, StrategyConfig(accumulate=3))],
 )
 def test_accumulation_and_clipping_match_single_rank(tmp_path: Path, world: int, strategy: StrategyConfig) -> None:
     """There are 50 samples in batches of 16, so slices are uneven and some ranks get nothing of the last batch."""
@@ -35,13 +34,11 @@ def test_accumulation_and_clipping_match_single_rank(tmp_path: Path, world: int,
         torch.testing.assert_close(several[name], value, rtol=2e-5, atol=2e-6)
 
 
-@pytest.mark.more
 def test_clipping_changes_result(tmp_path: Path) -> None:
     unclipped, clipped = (train(tmp_path, f"{norm}", StrategyConfig(max_grad_norm=norm), 1) for norm in (None, 1e-9))
     assert any(not torch.equal(unclipped[name], clipped[name]) for name in unclipped)
 
 
-@pytest.mark.more
 def test_bf16_keeps_fp32_parameters(tmp_path: Path) -> None:
     full = train(tmp_path, "full", StrategyConfig(), 2)
     half = train(tmp_path, "half", StrategyConfig(precision="bf16"), 2)

@@ -12,20 +12,18 @@ pytest.importorskip("torch")
 import torch
 
 from disttrain_contract.messages import Progress
-from support.cases import more
 from support.scenarios.local_sgd import SLOW_RING, config, run, weights
 from support.scenarios.sync_references import simulate_async_ring
 
 pytestmark = [pytest.mark.torch, pytest.mark.timeout(120)]
 
 
-@pytest.mark.more
 def test_zero_staleness_averages_progress_in_every_step(tmp_path: Path) -> None:
     run(tmp_path, "job", config("asyncRing", accumulate=3, max_staleness=0, global_sync_every_steps=7), 4)
     torch.testing.assert_close(weights(tmp_path, "job"), simulate_async_ring(4, 1, 0, 7), rtol=1e-4, atol=1e-5)
 
 
-@pytest.mark.parametrize(("every", "staleness"), [(1, 3), *more((2, 4))])
+@pytest.mark.parametrize(("every", "staleness"), [(1, 3), (2, 4)])
 def test_overlapping_rounds_count_once(tmp_path: Path, every: int, staleness: int) -> None:
     """Every round is delayed for as long as is allowed, which makes the result deterministic."""
     job = config("asyncRing", every_steps=every, max_staleness=staleness, global_sync_every_steps=11)
@@ -35,7 +33,6 @@ def test_overlapping_rounds_count_once(tmp_path: Path, every: int, staleness: in
     )
 
 
-@pytest.mark.more
 def test_staleness_is_measured_and_bounded(tmp_path: Path) -> None:
     reports = run(tmp_path, "job", config("asyncRing", max_staleness=2, global_sync_every_steps=5)).reports
     metrics = [p.metrics for p in reports.of(Progress) if "staleness" in p.metrics]

@@ -27,7 +27,6 @@ from disttrain_contract.strategy import Parallelism, StrategyConfig, Synchroniza
 from disttrain_runtime.errors import TaskError
 from disttrain_runtime.task import Task
 from disttrain_runtime.task.strategies import make_strategy
-from support.cases import chosen
 from support.full_state import gather_full_state
 from support.harness.gloo_group import run_on_ranks
 from support.harness.gloo_ranks import Ranks
@@ -196,7 +195,7 @@ def build_average_task() -> Task:
     return Task(model=model, train_data=data, loss=cross_entropy, optimizer=make_optimizer, batch_size=8, steps=STEPS)
 
 
-@pytest.mark.parametrize("name", chosen(["full", "tensor"], "full"))
+@pytest.mark.parametrize("name", ["full", "tensor"])
 def test_saved_average_follows_weights(tmp_path: Path, name: str) -> None:
     config = RunConfig(entrypoint=f"{__name__}:build_average_task", strategy=PARTITIONED[name])
     with Ranks(tmp_path / "logs", config, 2, job_dir=tmp_path / "job") as ranks:
@@ -222,7 +221,6 @@ def train_each_use(join_group: JoinGroup, config: StrategyConfig, uses: list[str
     return results
 
 
-@pytest.mark.more
 @pytest.mark.parametrize("name", ["full", "tensor"])
 def test_closures_train_like_plain_loop_or_are_refused(name: str) -> None:
     working, refused = ["clamp", "aux-loss", "pre-hook"], ["ema", "penalty", "state-dict"]
@@ -231,7 +229,6 @@ def test_closures_train_like_plain_loop_or_are_refused(name: str) -> None:
         assert all(result.startswith("Task: a hook") for result in results[len(working) :]), results
 
 
-@pytest.mark.more
 @pytest.mark.parametrize(
     ("name", "use"),
     [
@@ -258,7 +255,6 @@ def single_process(tmp_path_factory: pytest.TempPathFactory) -> tuple[dict[str, 
     return train_harmless_task(tmp_path_factory.mktemp("single"), StrategyConfig(), 1)
 
 
-@pytest.mark.more
 @pytest.mark.parametrize("name", PARTITIONED)
 def test_harmless_closures_train_like_single_process(tmp_path: Path, single_process: Any, name: str) -> None:
     torch.testing.assert_close(
@@ -276,7 +272,6 @@ def build_penalty_task() -> Task:
     return replace(task, loss=loss)
 
 
-@pytest.mark.more
 def test_weight_penalty_is_refused_with_split_backward(tmp_path: Path) -> None:
     """This schedule differentiates the loss only with respect to one stage's inputs and parameters."""
     strategy = StrategyConfig(parallelism=Parallelism(stages=2, schedule="zeroBubble", microbatches=2))

@@ -18,7 +18,6 @@ from torch import Tensor
 
 from disttrain_contract.env import RunConfig
 from disttrain_contract.strategy import Compression, StrategyConfig, Synchronization
-from support.cases import more
 from support.harness.gloo_group import run_on_ranks
 from support.scenarios.jobs import (
     assert_bitwise_equal,
@@ -60,7 +59,6 @@ def keep_largest_tenth(delta: Tensor) -> Tensor:
     return torch.zeros_like(delta).index_copy_(0, indices, delta[indices])
 
 
-@pytest.mark.more
 @pytest.mark.parametrize(
     ("method", "dtype", "tolerance"),
     [("diLoCo", "fp16", 1e-3), ("roundRobin", "bf16", 4e-3), ("asyncRing", "fp16", 1e-3)],
@@ -72,7 +70,6 @@ def test_16_bit_deltas_barely_change_weights(tmp_path: Path, method: str, dtype:
     torch.testing.assert_close(actual, expected, rtol=tolerance, atol=tolerance)
 
 
-@pytest.mark.more
 def test_16_bit_deltas_halve_the_bytes() -> None:
     def make_config(method: str, compression: Compression) -> StrategyConfig:
         # The ring needs a sync point at the end of the measurement, or some bytes would still be in flight.
@@ -96,12 +93,10 @@ RING = {"max_staleness": 3, "global_sync_every_steps": 8}
     [
         # Compressed model averaging is DiLoCo with an outer step of 1, no momentum, and its own default interval.
         ("modelAveraging", {}, partial(simulate_diloco, 3, 8, 1, 1.0, 0.0)),
-        *more(
-            ("diLoCo", {"every_steps": 4, "fragments": 2}, partial(simulate_diloco, 3, 4, 2, 0.7, 0.9)),
-            ("roundRobin", {"every_steps": 2}, partial(simulate_round_robin, 3, 2)),
-            ("asyncRing", {"every_steps": 1, **RING}, partial(simulate_async_ring, 3, 1, 3, 8)),
-            ("gossip", {"global_sync_every_steps": 6}, partial(simulate_gossip, 3, 6)),
-        ),
+        ("diLoCo", {"every_steps": 4, "fragments": 2}, partial(simulate_diloco, 3, 4, 2, 0.7, 0.9)),
+        ("roundRobin", {"every_steps": 2}, partial(simulate_round_robin, 3, 2)),
+        ("asyncRing", {"every_steps": 1, **RING}, partial(simulate_async_ring, 3, 1, 3, 8)),
+        ("gossip", {"global_sync_every_steps": 6}, partial(simulate_gossip, 3, 6)),
     ],
     ids=["modelAveraging", "diLoCo-fragments", "roundRobin", "asyncRing", "gossip"],
 )
@@ -113,7 +108,6 @@ def test_top_k_matches_reference(
     torch.testing.assert_close(actual, train_reference(compress=keep_largest_tenth), rtol=1e-3, atol=1e-4)
 
 
-@pytest.mark.more
 def test_gossip_recovery_is_exact(tmp_path: Path) -> None:
     """With plain SGD, the failed rank has no state of its own. Its replacement needs the last sync point's weights."""
     job = make_job("gossip", TOP_TENTH, "--optimizer=sgd", global_sync_every_steps=4)
@@ -122,7 +116,6 @@ def test_gossip_recovery_is_exact(tmp_path: Path) -> None:
     assert_bitwise_equal(tmp_path, STEPS)
 
 
-@pytest.mark.more
 def test_round_robin_still_learns_after_failure(tmp_path: Path) -> None:
     job = make_job("roundRobin", Compression(method="powerSGD", rank=1), every_steps=2)
     ranks, gate = start_paused(tmp_path, job, WORLD, 13, rank=1, snapshot_steps=1)

@@ -85,7 +85,6 @@ def test_bytes_sent_match_formulas() -> None:
         assert sum(by_name[name] for by_name in sent) / 3 == pytest.approx(expected, rel=0.02), name
 
 
-@pytest.mark.more
 def test_nearly_lossless_compression_matches_single_rank() -> None:
     """With 44 samples in batches of 8, the last batch of an epoch has only 4."""
     tolerances = {"fp16": 1e-4, "bf16": 2e-3, "powerSGD": 1e-5, "topK": 1e-5}
@@ -104,7 +103,6 @@ def test_nearly_lossless_compression_matches_single_rank() -> None:
             assert torch.allclose(torch.tensor(weights), torch.tensor(expected), rtol=tolerance, atol=tolerance), key
 
 
-@pytest.mark.more
 def test_replicas_stay_bitwise_equal() -> None:
     configs = make_configs(accumulate=2, max_grad_norm=0.5, precision="bf16")
     first, *others = run_on_ranks(3, run_each, configs, train_and_get_weights, {}, 12)
@@ -112,7 +110,6 @@ def test_replicas_stay_bitwise_equal() -> None:
     assert all(math.isfinite(weight) for weights in first.values() for weight in weights)
 
 
-@pytest.mark.more
 def test_error_feedback_brings_weights_closer_to_uncompressed() -> None:
     options: dict[str, Any] = {"powerSGD": {"rank": 1}, "topK": {"ratio": 0.05}}
     configs = {
@@ -176,14 +173,12 @@ def test_restart_keeps_residual() -> None:
             assert actual == expected, method
 
 
-@pytest.mark.more
 def test_overflow_skips_step_and_keeps_residual() -> None:
     for by_method in run_on_ranks(2, run_each, make_configs(precision="fp16"), overflow_one_step, 6):
         for method, (scale_fell, weights_unchanged, residual_unchanged) in by_method.items():
             assert scale_fell and weights_unchanged and residual_unchanged, method
 
 
-@pytest.mark.more
 def test_restore_from_checkpoint_is_exact(tmp_path: Path) -> None:
     config, gate = make_job("powerSGD", 14, "--norm=false", save_every=7), StepGate(tmp_path, 9)
     with Ranks(tmp_path / "logs", with_gates(config, tmp_path, [9], 1), 2, job_dir=tmp_path / "job") as ranks:
@@ -204,14 +199,12 @@ def run_with_and_without_failure(folder: Path, config: RunConfig) -> None:
     run_job(folder, "baseline", config, 3)
 
 
-@pytest.mark.more
 def test_recovery_without_error_feedback_is_exact(tmp_path: Path) -> None:
     """The replacement receives PowerSGD's warm start from the snapshot."""
     run_with_and_without_failure(tmp_path, make_job("powerSGD", 24, error_feedback=False))
     assert_bitwise_equal(tmp_path, 24)
 
 
-@pytest.mark.more
 def test_residual_outlives_its_pod(tmp_path: Path) -> None:
     run_with_and_without_failure(tmp_path, make_job("fp16", 24))
     assert_bitwise_equal(tmp_path, 24)
@@ -228,7 +221,6 @@ def sum_values(join_group: JoinGroup, numel: int) -> list[float]:
     return values.tolist()
 
 
-@pytest.mark.more
 @pytest.mark.parametrize("size", [SMALL_MESSAGE_BYTES // 4, SMALL_MESSAGE_BYTES], ids=["direct", "ring"])
 def test_all_reduce_sum_is_bitwise_equal_on_all_ranks(size: int) -> None:
     first, *others = run_on_ranks(3, sum_values, size // 4)

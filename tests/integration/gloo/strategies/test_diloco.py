@@ -10,7 +10,6 @@ pytest.importorskip("torch")
 
 import torch
 
-from support.cases import more
 from support.scenarios.jobs import list_restores
 from support.scenarios.local_sgd import WORLD, config, kill_rank_before_step_13, run, weights
 from support.scenarios.sync_references import simulate_diloco
@@ -20,7 +19,7 @@ pytestmark = [pytest.mark.torch, pytest.mark.timeout(120)]
 
 @pytest.mark.parametrize(
     ("world", "every", "fragments", "rate", "momentum", "accumulate"),
-    [(2, 6, 3, 0.7, 0.9, 1), *more((4, 6, 1, 0.7, 0.9, 3))],
+    [(2, 6, 3, 0.7, 0.9, 1), (4, 6, 1, 0.7, 0.9, 3)],
 )
 def test_matches_formula(
     tmp_path: Path, world: int, every: int, fragments: int, rate: float, momentum: float, accumulate: int
@@ -31,7 +30,6 @@ def test_matches_formula(
     torch.testing.assert_close(weights(tmp_path, "job"), expected, rtol=1e-4, atol=2e-5)
 
 
-@pytest.mark.more
 def test_killed_rank_keeps_its_unsynced_fragments(tmp_path: Path) -> None:
     """All ranks return to step 12, where the second fragment was exchanged. The first was exchanged at step 10."""
     with kill_rank_before_step_13(tmp_path, config("diLoCo", every_steps=4, fragments=2)) as ranks:

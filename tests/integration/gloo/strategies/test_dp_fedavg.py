@@ -28,7 +28,6 @@ from disttrain_runtime.task.strategies.privacy.accountant import Span
 from disttrain_runtime.task.strategies.privacy.keys import derive_noise_key
 from disttrain_runtime.task.strategies.privacy.noise import add_noise
 from disttrain_runtime.task.strategies.privacy.sampling import select_from_partition
-from support.cases import more
 from support.scenarios.jobs import assert_bitwise_equal, load_checkpoint, with_args, with_strategy
 from support.scenarios.privacy import (
     REPLICA_PLANS,
@@ -104,7 +103,7 @@ def finished_folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.mark.parametrize(
     ("world", "method", "outer_rate", "outer_momentum", "accumulate"),
-    [(2, "modelAveraging", 1.0, 0.0, 1), *more((4, "diLoCo", 0.7, 0.9, 3))],
+    [(2, "modelAveraging", 1.0, 0.0, 1), (4, "diLoCo", 0.7, 0.9, 3)],
 )
 def test_matches_reference(
     tmp_path: Path, world: int, method: str, outer_rate: float, outer_momentum: float, accumulate: int
@@ -121,7 +120,6 @@ def test_matches_reference(
     assert reports.training_metrics and not any("loss" in values for values in reports.training_metrics.values())
 
 
-@pytest.mark.more
 def test_ranks_of_worker_are_one_unit(tmp_path: Path) -> None:
     run_private_job(tmp_path, make_job("modelAveraging"), 4, env={"LOCAL_WORLD_SIZE": "2"})
     (span,) = read_spans(tmp_path)
@@ -129,7 +127,6 @@ def test_ranks_of_worker_are_one_unit(tmp_path: Path) -> None:
     torch.testing.assert_close(load_model(tmp_path, STEPS), train_reference(span, 1.0, 0.0), rtol=1e-4, atol=2e-5)
 
 
-@pytest.mark.more
 @pytest.mark.parametrize(("plan", "method"), [("tensor", "diLoCo"), ("pipeline", "modelAveraging")])
 def test_sharded_workers_match_unsharded_workers(tmp_path: Path, plan: str, method: str) -> None:
     """A worker's delta is clipped by its norm over all shards. The noise is too small to matter."""
@@ -143,7 +140,6 @@ def test_sharded_workers_match_unsharded_workers(tmp_path: Path, plan: str, meth
     assert progress.loss is None
 
 
-@pytest.mark.more
 @pytest.mark.parametrize("plan", REPLICA_PLANS)
 def test_every_shard_gets_independent_noise(tmp_path: Path, plan: str) -> None:
     """Deltas are clipped to almost zero, so a round changes the weights only by the noise."""
@@ -161,7 +157,6 @@ def test_every_shard_gets_independent_noise(tmp_path: Path, plan: str) -> None:
     assert abs(float(noise.mean())) < 4 * 0.1 / 2 / math.sqrt(len(noise))
 
 
-@pytest.mark.more
 def test_checkpoint_holds_only_noisy_state(finished_folder: Path) -> None:
     """AdamW's moments are computed from raw gradients, so they must not be saved."""
     path = finished_folder / "job" / "checkpoints" / f"step-{STEPS:08d}"
@@ -171,14 +166,12 @@ def test_checkpoint_holds_only_noisy_state(finished_folder: Path) -> None:
     assert "rank_" not in text.replace(f"{RECORD_PREFIX}rank_", "")
 
 
-@pytest.mark.more
 def test_sharded_checkpoint_holds_only_noisy_state(tmp_path: Path) -> None:
     run_private_job(tmp_path, with_strategy(make_job(), parallelism=REPLICA_PLANS["tensor"]), 4)
     _, tensors = flatten_state(load_checkpoint(tmp_path, "job", STEPS))
     assert {key for key, named in tensors.items() if named} == {"model", "outer"}
 
 
-@pytest.mark.more
 @pytest.mark.parametrize(
     ("method", "parallelism", "world", "victim"),
     [
@@ -204,7 +197,6 @@ def test_repeated_round_is_the_same_release(
     )
 
 
-@pytest.mark.more
 def test_restore_is_exact_and_epsilon_never_falls(tmp_path: Path) -> None:
     """The job saves after step 8 and is killed after the release at step 12, which then counts exactly once."""
     config, gate = with_gate(make_job(save_every=8), tmp_path, 15)
@@ -221,7 +213,6 @@ def test_restore_is_exact_and_epsilon_never_falls(tmp_path: Path) -> None:
     assert read_spans(tmp_path) == read_spans(tmp_path, "baseline")
 
 
-@pytest.mark.more
 def test_training_ends_at_target_epsilon(tmp_path: Path) -> None:
     config = with_strategy(make_job(), privacy=replace(PRIVACY, target_epsilon=compute_epsilon(3) * 1.0001))
     progress = run_private_job(tmp_path, config, WORLD).reports.progress
@@ -233,7 +224,6 @@ def test_training_ends_at_target_epsilon(tmp_path: Path) -> None:
     assert (rerun.restores[0].step, rerun.progress.step, rerun.checkpoints) == (12, 12, [])
 
 
-@pytest.mark.more
 def test_changed_number_of_workers_is_rejected(tmp_path: Path, finished_folder: Path) -> None:
     shutil.copytree(finished_folder / "job", tmp_path / "job")
     with start_private_job(tmp_path, with_args(make_job(), "--steps=30"), 2, incarnation=2) as ranks:
@@ -241,7 +231,6 @@ def test_changed_number_of_workers_is_rejected(tmp_path: Path, finished_folder: 
     assert ranks.reports.all_failed_with("number of workers is 2, but this job's privacy ledger was written with 3")
 
 
-@pytest.mark.more
 @pytest.mark.parametrize(
     ("config", "message"),
     [

@@ -27,7 +27,6 @@ from disttrain_runtime.task.strategies.privacy.accountant import Span
 from disttrain_runtime.task.strategies.privacy.keys import derive_noise_key
 from disttrain_runtime.task.strategies.privacy.noise import add_noise
 from disttrain_runtime.task.strategies.privacy.sampling import sample_poisson
-from support.cases import more
 from support.harness.gloo_ranks import Ranks, checkpoint_digests
 from support.scenarios.jobs import (
     assert_bitwise_equal,
@@ -141,7 +140,6 @@ def test_all_reduce_matches_reference(tmp_path: Path) -> None:
     assert len(records) == STEPS and records[-1]["epsilon"] == progress.metrics["epsilon"]
 
 
-@pytest.mark.more
 @pytest.mark.parametrize(
     "fields",
     [{"activation_checkpointing": True}, {"synchronization": Synchronization(method="parameterServer", servers=2)}],
@@ -156,7 +154,6 @@ def test_total_gradient_is_clipped_after_noise(tmp_path: Path, fields: dict[str,
     assert progress.metrics["epsilon"] == pytest.approx(compute_epsilon(STEPS), rel=1e-9)
 
 
-@pytest.mark.more
 def test_bf16_matches_reference_within_rounding(tmp_path: Path) -> None:
     # Plain SGD, because Adam's first step is the sign of the gradient, which rounding can flip.
     config = replace(JOB, entrypoint="support.tasks.parallel:build", args=(*SIZE_ARGS, "--sgd=0.5"))
@@ -167,7 +164,6 @@ def test_bf16_matches_reference_within_rounding(tmp_path: Path) -> None:
     torch.testing.assert_close(actual, expected, rtol=1e-2, atol=2e-3)
 
 
-@pytest.mark.more
 @pytest.mark.parametrize(("workers", "per_worker"), [(3, 1), (2, 2)])
 def test_model_averaging_matches_reference(tmp_path: Path, workers: int, per_worker: int) -> None:
     """Each worker adds the full noise, and epsilon is the same as with all-reduce."""
@@ -186,7 +182,8 @@ def test_model_averaging_matches_reference(tmp_path: Path, workers: int, per_wor
     ("synchronization", "steps", "fault_step", "back_to"),
     [
         (Synchronization(), STEPS, 9, 8),
-        *more((AVERAGING, STEPS, 8, 5), (Synchronization(method="parameterServer"), 24, 19, 16)),
+        (AVERAGING, STEPS, 8, 5),
+        (Synchronization(method="parameterServer"), 24, 19, 16),
     ],
     ids=["allReduce", "modelAveraging", "parameterServer"],
 )
@@ -224,7 +221,7 @@ def with_own_state(kind: str) -> RunConfig:
     return replace(JOB, entrypoint="support.tasks.private:build_with_own_state", args=(f"--kind={kind}",))
 
 
-@pytest.mark.parametrize(("config", "world", "rate"), [(with_own_state("generator"), 2, 0.2), *more((JOB, 3, 1 / 6))])
+@pytest.mark.parametrize(("config", "world", "rate"), [(with_own_state("generator"), 2, 0.2), (JOB, 3, 1 / 6)])
 def test_repeated_steps_that_may_differ_count_twice(tmp_path: Path, config: RunConfig, world: int, rate: float) -> None:
     ranks = recover_in_step_9(tmp_path, config, world)
     assert list_restores(ranks)[-1] == (5, "memory")
@@ -234,14 +231,12 @@ def test_repeated_steps_that_may_differ_count_twice(tmp_path: Path, config: RunC
     assert ranks.reports.progress.metrics["epsilon"] == pytest.approx(expected, rel=1e-9)
 
 
-@pytest.mark.more
 def test_evaluated_steps_are_not_repeated(tmp_path: Path) -> None:
     ranks = recover_in_step_9(tmp_path, replace(JOB, evaluation=EvaluationConfig(every_steps=7)))
     assert list_restores(ranks)[-1] == (7, "memory")
     assert list_spans(tmp_path) == [(2, 0, STEPS)]
 
 
-@pytest.mark.more
 @pytest.mark.parametrize("kind", ["attribute", "extra_state"])
 def test_snapshot_has_no_sample(tmp_path: Path, kind: str) -> None:
     config, gate = with_gate(with_own_state(kind), tmp_path, 3)
@@ -255,7 +250,6 @@ def test_snapshot_has_no_sample(tmp_path: Path, kind: str) -> None:
     assert ("snapshots are off" in ranks.output(0)) == (kind == "extra_state")
 
 
-@pytest.mark.more
 def test_restore_is_exact_and_epsilon_never_falls(tmp_path: Path) -> None:
     config, gate = with_gate(JOB, tmp_path, 8)
     run_through_gate(tmp_path, config, 2, gate, "baseline", kill=False)
@@ -270,7 +264,6 @@ def test_restore_is_exact_and_epsilon_never_falls(tmp_path: Path) -> None:
     assert_bitwise_equal(tmp_path, STEPS)
 
 
-@pytest.mark.more
 def test_returning_world_size_with_other_weights_draws_new_noise(tmp_path: Path) -> None:
     """Two ranks run steps 10 and 11 twice, from different weights. Equal noise would cancel in the difference."""
     run_private_job(tmp_path, JOB, 2)
@@ -288,7 +281,6 @@ def test_returning_world_size_with_other_weights_draws_new_noise(tmp_path: Path)
     assert (2, 5, STEPS) in list_spans(tmp_path)
 
 
-@pytest.mark.more
 @pytest.mark.parametrize(("configured", "reported", "warns"), [(None, 0.1 / SAMPLES, False), (0.5, 0.5, True)])
 def test_delta_default_and_warning(tmp_path: Path, configured: float | None, reported: float, warns: bool) -> None:
     ranks = run_job(tmp_path, "job", with_strategy(JOB, privacy=replace(PRIVACY, delta=configured)), 1)
@@ -332,7 +324,6 @@ def test_training_ends_at_target_epsilon(tmp_path: Path) -> None:
     assert (rerun.restores[0].step, rerun.progress.step, rerun.checkpoints) == (8, 8, [])
 
 
-@pytest.mark.more
 def test_model_averaging_ends_at_last_affordable_sync_point(tmp_path: Path) -> None:
     privacy = replace(PRIVACY, target_epsilon=(compute_epsilon(8) + compute_epsilon(9)) / 2)
     config = with_strategy(JOB, privacy=privacy, synchronization=AVERAGING)
@@ -341,7 +332,6 @@ def test_model_averaging_ends_at_last_affordable_sync_point(tmp_path: Path) -> N
     assert progress.metrics["epsilon"] == pytest.approx(compute_epsilon(SYNC_INTERVAL), rel=1e-9)
 
 
-@pytest.mark.more
 @pytest.mark.parametrize(
     ("args", "has_volume", "message"),
     [
@@ -358,7 +348,6 @@ def test_unsupported_job_is_rejected(tmp_path: Path, args: tuple[str, ...], has_
     assert message in ranks.reports.failure(0).message
 
 
-@pytest.mark.more
 def test_non_private_model_cannot_become_private(tmp_path: Path) -> None:
     run_job(tmp_path, "job", with_strategy(with_args(JOB, "--steps=5"), privacy=None), 1)
     with start_private_job(tmp_path, JOB, 1, incarnation=2) as ranks:
@@ -366,7 +355,6 @@ def test_non_private_model_cannot_become_private(tmp_path: Path) -> None:
     assert "privacy.json is missing" in ranks.reports.failure(0).message
 
 
-@pytest.mark.more
 def test_non_private_steps_in_between_are_rejected(tmp_path: Path) -> None:
     run_private_job(tmp_path, with_args(JOB, "--steps=5"), 1)
     run_private_job(tmp_path, with_strategy(with_args(JOB, "--steps=10"), privacy=None), 1, incarnation=2)

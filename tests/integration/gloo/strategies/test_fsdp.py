@@ -26,7 +26,6 @@ from support.scenarios.strategies import JoinGroup
 pytestmark = [pytest.mark.torch, pytest.mark.timeout(120)]
 
 
-@pytest.mark.more
 def test_parameters_gradients_and_moments_are_sharded() -> None:
     """SGD with momentum has one moment. If the rows do not divide evenly, a rank has at most one more per tensor."""
     shapes = {(16, 12), (16,), (2, 16), (2,)}
@@ -37,7 +36,6 @@ def test_parameters_gradients_and_moments_are_sharded() -> None:
     assert run_on_ranks(2, measure_state_bytes, StrategyConfig()) == [total] * 2
 
 
-@pytest.mark.more
 def test_hybrid_needs_several_ranks_per_worker(tmp_path: Path) -> None:
     with Ranks(tmp_path / "logs", with_parallelism(JOB, shard="hybrid"), 2, job_dir=tmp_path / "job") as ranks:
         ranks.wait_for_exit()
@@ -79,7 +77,6 @@ def compare_reduce_scatters(join_group: JoinGroup) -> list[dict[str, Any]]:
     return results
 
 
-@pytest.mark.more
 def test_reduce_scatter_matches_gloo_with_half_the_bytes() -> None:
     for results in run_on_ranks(3, compare_reduce_scatters):
         for result in results:

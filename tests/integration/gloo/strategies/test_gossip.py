@@ -11,14 +11,13 @@ pytest.importorskip("torch")
 import torch
 
 from disttrain_contract.messages import Progress
-from support.cases import more
 from support.scenarios.local_sgd import STEPS, config, run, weights
 from support.scenarios.sync_references import simulate_gossip
 
 pytestmark = [pytest.mark.torch, pytest.mark.timeout(120)]
 
 
-@pytest.mark.parametrize(("world", "accumulate"), [(3, 1), *more((4, 3))])
+@pytest.mark.parametrize(("world", "accumulate"), [(3, 1), (4, 3)])
 def test_matches_formula(tmp_path: Path, world: int, accumulate: int) -> None:
     """The last batch of an epoch has two samples, so a third rank's step has weight 0. Four ranks form two pairs."""
     reports = run(tmp_path, "job", config("gossip", accumulate=accumulate, global_sync_every_steps=6), world).reports
@@ -28,7 +27,6 @@ def test_matches_formula(tmp_path: Path, world: int, accumulate: int) -> None:
     assert reports.training_metrics[STEPS]["replicaDistance"] == distance
 
 
-@pytest.mark.more
 def test_replica_distance_grows_with_exchange_interval(tmp_path: Path) -> None:
     def distance(every: int) -> float:
         reports = run(

@@ -14,7 +14,6 @@ pytest.importorskip("torch")
 
 from disttrain_contract.env import RunConfig
 from disttrain_contract.messages import Restore
-from support.cases import more
 from support.harness.gloo_ranks import Ranks, StepGate, checkpoint_digests
 from support.scenarios.jobs import kill_ranks
 from support.scenarios.local_sgd import (
@@ -47,7 +46,7 @@ def make_job(method: str, *args: str, save: int = 100, **overrides: Any) -> RunC
 
 
 @pytest.mark.parametrize(
-    ("method", "overrides"), [("modelAveraging", {}), *more(("asyncRing", {}), ("diLoCo", {"fragments": 1}))]
+    ("method", "overrides"), [("modelAveraging", {}), ("asyncRing", {}), ("diLoCo", {"fragments": 1})]
 )
 def test_recovery_is_bit_exact(tmp_path: Path, method: str, overrides: dict[str, Any]) -> None:
     job = make_job(method, "--optimizer=adamw", **overrides)
@@ -59,7 +58,6 @@ def test_recovery_is_bit_exact(tmp_path: Path, method: str, overrides: dict[str,
     assert checkpoint_digests(tmp_path / "job", STEPS) == checkpoint_digests(tmp_path / "undisturbed", STEPS)
 
 
-@pytest.mark.more
 def test_checkpoint_does_not_depend_on_ranks_per_worker(tmp_path: Path) -> None:
     """The second start has one rank per worker, and must give each worker its own moments and progress."""
     job = make_job("diLoCo", "--optimizer=adamw", "--samples=48", save=12)
@@ -71,7 +69,6 @@ def test_checkpoint_does_not_depend_on_ranks_per_worker(tmp_path: Path) -> None:
     assert (weights(tmp_path, "job") - expected).abs().max() < 1e-4
 
 
-@pytest.mark.more
 def test_single_worker_grows(tmp_path: Path) -> None:
     gate, job = StepGate(tmp_path, 13), with_pause(make_job("diLoCo", save=12), tmp_path, 13)
     options: dict[str, Any] = {"supervised": True, "snapshot_steps": 1, "env": {"LOCAL_WORLD_SIZE": "2"}}
@@ -85,7 +82,6 @@ def test_single_worker_grows(tmp_path: Path) -> None:
     assert ranks.reports.progress.metrics["accuracy"] > 0.6
 
 
-@pytest.mark.more
 @pytest.mark.parametrize(("method", "world"), [("roundRobin", 2), ("diLoCo", 4)])
 def test_training_continues_with_other_number_of_replicas(tmp_path: Path, method: str, world: int) -> None:
     with kill_rank_before_step_13(tmp_path, make_job(method)) as ranks:
@@ -97,7 +93,6 @@ def test_training_continues_with_other_number_of_replicas(tmp_path: Path, method
     assert ranks.reports.progress.metrics["accuracy"] > 0.6
 
 
-@pytest.mark.more
 @pytest.mark.parametrize("method", ["modelAveraging", "asyncRing", "gossip"])
 def test_restore_from_checkpoint_is_bit_exact(tmp_path: Path, method: str) -> None:
     """The checkpoint holds each rank's moments, local parameters and sample counts."""
@@ -112,7 +107,6 @@ def test_restore_from_checkpoint_is_bit_exact(tmp_path: Path, method: str) -> No
     assert checkpoint_digests(tmp_path / "job", STEPS) == checkpoint_digests(tmp_path / "undisturbed", STEPS)
 
 
-@pytest.mark.more
 @pytest.mark.parametrize("method", ["roundRobin", "gossip"])
 def test_checkpoint_loads_into_other_world_size(tmp_path: Path, method: str) -> None:
     """Three ranks stop at a sync point after SIGTERM in step 13. Two ranks continue, and then four."""
@@ -135,7 +129,6 @@ def test_checkpoint_loads_into_other_world_size(tmp_path: Path, method: str) -> 
         last_step = end
 
 
-@pytest.mark.more
 def test_checkpoint_of_other_method_is_rejected(tmp_path: Path) -> None:
     run(tmp_path, "job", config("allReduce"))
     with Ranks(tmp_path / "logs", make_job("diLoCo"), 2, job_dir=tmp_path / "job", incarnation=2) as ranks:
@@ -143,7 +136,6 @@ def test_checkpoint_of_other_method_is_rejected(tmp_path: Path) -> None:
         assert ranks.reports.all_failed_with("in diLoCo")
 
 
-@pytest.mark.more
 @pytest.mark.parametrize(
     ("method", "fields", "ahead"),
     [

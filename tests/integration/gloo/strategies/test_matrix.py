@@ -277,7 +277,6 @@ def list_local_sgd_cases() -> Iterator[Any]:
         tolerances.rotate()
 
 
-@pytest.mark.more
 @pytest.mark.parametrize(
     ("case", "expected"),
     [
@@ -295,7 +294,6 @@ def test_weights_match_reference(case: MeshCase, expected: Expectation) -> None:
     assert not expected.must_differ or compute_distance(actual, reference) > 0
 
 
-@pytest.mark.more
 @pytest.mark.parametrize(("plan", "sync"), [("tensor", "roundRobin"), ("pipeline", "gossip"), ("hybrid", "asyncRing")])
 def test_lossy_compression_stays_near_reference(plan: str, sync: str) -> None:
     """The error stays bounded, because a sync point sends everything that was dropped before it."""
@@ -313,12 +311,8 @@ def compute_distance(one: dict[str, Any], other: dict[str, Any]) -> float:
 # 2. Whole jobs
 
 
-def select(cases: dict[str, Any], *always: str) -> list[Any]:
-    """Return the named cases, marking as `more` those that are not in `always`."""
-    assert set(always) <= set(cases)
-    return [
-        pytest.param(case, id=name, marks=() if name in always else pytest.mark.more) for name, case in cases.items()
-    ]
+def name_cases(cases: dict[str, Any]) -> list[Any]:
+    return [pytest.param(case, id=name) for name, case in cases.items()]
 
 
 def checkpointed(config: RunConfig) -> RunConfig:
@@ -357,7 +351,7 @@ def single_process_job(tmp_path_factory: pytest.TempPathFactory) -> SingleProces
     return run
 
 
-@pytest.mark.parametrize("job", select(JOBS, "gpipe", "full-3-accumulate", "tensor-foreach", "sequence-checkpointed"))
+@pytest.mark.parametrize("job", name_cases(JOBS))
 def test_job_matches_single_process(
     tmp_path: Path, single_process_job: SingleProcessJob, job: tuple[int, RunConfig]
 ) -> None:
@@ -388,7 +382,7 @@ LAYOUT_CHANGES = {
 }
 
 
-@pytest.mark.parametrize("layouts", select(LAYOUT_CHANGES))
+@pytest.mark.parametrize("layouts", name_cases(LAYOUT_CHANGES))
 def test_checkpoint_loads_into_other_layouts(
     tmp_path: Path, single_process_job: SingleProcessJob, layouts: list[tuple[int, RunConfig]]
 ) -> None:
@@ -504,7 +498,7 @@ FAILURES = {
 }
 
 
-@pytest.mark.parametrize("failure", select(FAILURES, "full", "tensor", "1f1b", "parameterServer-rank-1"))
+@pytest.mark.parametrize("failure", name_cases(FAILURES))
 def test_job_recovers_from_killed_ranks(tmp_path: Path, failure: Failure) -> None:
     config, world, env = failure.config, failure.world, failure.env
     ranks, gate = start_paused(
@@ -540,7 +534,7 @@ OWN_STATES = {
 """Job whose ranks have their own residuals or moments, world size, the interrupted call, and the restored step."""
 
 
-@pytest.mark.parametrize("job", select(OWN_STATES, "topK", "fragments-topK"))
+@pytest.mark.parametrize("job", name_cases(OWN_STATES))
 def test_ranks_keep_their_own_state(tmp_path: Path, job: tuple[RunConfig, int, int, int]) -> None:
     """Rank 0 is lost together with its memory."""
     config, world, call, step = job
@@ -578,7 +572,7 @@ RESUMES = {
 """Job, world size, ranks per worker, the step of the checkpoint to resume from, and the last step."""
 
 
-@pytest.mark.parametrize("resume", select(RESUMES))
+@pytest.mark.parametrize("resume", name_cases(RESUMES))
 def test_resumed_job_is_bitwise_equal(tmp_path: Path, resume: tuple[RunConfig, int, int, int, int]) -> None:
     """This requires the checkpoint to hold the loss scaler's state and the error-feedback residuals."""
     config, world, per_worker, step, last_step = resume
@@ -602,7 +596,7 @@ CRASHES = {
 """Job of 22 steps, world size, the step in which it crashes, and the step of its last checkpoint."""
 
 
-@pytest.mark.parametrize("crash", select(CRASHES))
+@pytest.mark.parametrize("crash", name_cases(CRASHES))
 def test_restart_after_crash_is_bitwise_equal(tmp_path: Path, crash: tuple[RunConfig, int, int, int]) -> None:
     """This requires the checkpoint to hold the outer momentum, the unsynchronized fragments and the residuals."""
     config, world, call, step = crash

@@ -30,7 +30,6 @@ from disttrain_runtime.errors import TaskError
 from disttrain_runtime.task import Task
 from disttrain_runtime.task.strategies import Strategy
 from disttrain_runtime.task.strategies.parallel.fsdp import apply_fsdp
-from support.cases import chosen
 from support.full_state import gather_full_state
 from support.harness.gloo_group import run_on_ranks
 from support.harness.gloo_ranks import Ranks, StepGate
@@ -93,7 +92,7 @@ def train_plans(join_group: JoinGroup, plans: Mapping[str, StrategyConfig]) -> d
     }
 
 
-@pytest.mark.parametrize("world", chosen([2, 4], 2))
+@pytest.mark.parametrize("world", [2, 4])
 def test_meta_model_trains_like_model_built_on_cpu(world: int) -> None:
     plans = PLANS if world == 2 else COMBINED
     assert run_on_ranks(world, train_plans, plans)[0] == {name: [] for name in plans}
@@ -131,7 +130,6 @@ def _differs(actual: Tensor, expected: Tensor) -> bool:
     return expected.numel() >= 64 and not 0.6 < actual.std() / expected.std() < 1.6
 
 
-@pytest.mark.more
 def test_hub_models_are_materialized_shard_by_shard(tmp_path: Path) -> None:
     pytest.importorskip("peft")
     results = run_on_ranks(2, train_hub_models, tmp_path)[0]
@@ -172,13 +170,11 @@ def train_branches(join_group: JoinGroup) -> list[str]:
     return compare_with_plain_loop(RankTrainer(join_group, FULL, task), reference)
 
 
-@pytest.mark.more
 @pytest.mark.parametrize("scenario", [partition_twice, train_branches])
 def test_sharded_scenario_matches_plain_loop(scenario: Any) -> None:
     assert run_on_ranks(2, scenario)[0] == []
 
 
-@pytest.mark.more
 @pytest.mark.parametrize(
     ("meta", "every_steps", "world", "restored"),
     [(True, 2, 2, "volume"), (True, 100, 2, "none"), (False, 100, 1, "none")],
@@ -221,13 +217,11 @@ def measure_memory(folder: Path, strategy: StrategyConfig, world: int, *args: st
     ].step
 
 
-@pytest.mark.more
 def test_accumulation_keeps_gradients_sharded(tmp_path: Path) -> None:
     once, twice = (measure_memory(tmp_path, replace(FULL, accumulate=count), 2)[0][-1, 1] for count in (1, 2))
     assert twice < once + 0.25, (once, twice)
 
 
-@pytest.mark.more
 def test_mixed_trained_dtypes_are_refused() -> None:
     model = nn.Linear(2, 2)
     model.bias.data = model.bias.data.bfloat16()
@@ -235,14 +229,12 @@ def test_mixed_trained_dtypes_are_refused() -> None:
         apply_fsdp(model, init_device_mesh("cpu", (1,)), MixedPrecisionPolicy(), reshard_after_forward=True, cast=None)
 
 
-@pytest.mark.more
 def test_sharded_rank_frees_model_as_built(tmp_path: Path) -> None:
     replicated, _ = measure_memory(tmp_path, StrategyConfig(), 2, "--meta=false")
     sharded, _ = measure_memory(tmp_path, FULL, 2, "--meta=false")
     assert sharded[0, 0] < 0.9 and sharded[-1, 1] < 0.75 * replicated[-1, 1], (sharded, replicated)
 
 
-@pytest.mark.more
 def test_no_rank_holds_whole_model(tmp_path: Path) -> None:
     """A quarter each of the weights, the gradients and the copy for the checkpoint leaves room for one block."""
     for steps in (1, 2):

@@ -11,14 +11,13 @@ pytest.importorskip("torch")
 import torch
 
 from disttrain_contract.messages import Failure
-from support.cases import more
 from support.scenarios.local_sgd import config, run, weights
 from support.scenarios.sync_references import simulate_model_averaging
 
 pytestmark = [pytest.mark.torch, pytest.mark.timeout(120)]
 
 
-@pytest.mark.parametrize(("world", "every", "synchronous", "accumulate"), [(2, 5, 7, 1), *more((4, 4, 0, 3))])
+@pytest.mark.parametrize(("world", "every", "synchronous", "accumulate"), [(2, 5, 7, 1), (4, 4, 0, 3)])
 def test_matches_formula(tmp_path: Path, world: int, every: int, synchronous: int, accumulate: int) -> None:
     """The batches do not divide evenly between the ranks, so the weights differ."""
     options = config("modelAveraging", accumulate=accumulate, every_steps=every, synchronous_steps=synchronous)
@@ -28,7 +27,6 @@ def test_matches_formula(tmp_path: Path, world: int, every: int, synchronous: in
     )
 
 
-@pytest.mark.more
 def test_batch_statistics_are_averaged(tmp_path: Path) -> None:
     """The group and a single rank that resumes from its checkpoint get the same evaluation loss."""
     norm = config("modelAveraging", "--norm=true", "--samples=48", every_steps=4)

@@ -81,13 +81,11 @@ def test_synchronous_servers_match_single_rank() -> None:
         torch.testing.assert_close(weights, expected["clipped" if "clipped" in name else "plain"], rtol=2e-5, atol=2e-6)
 
 
-@pytest.mark.more
 def test_single_rank_serves_itself() -> None:
     weights = train_all(1, {"allReduce": ALL_REDUCE, "server": with_servers()}, SYNC_EVERY_STEPS)
     assert torch.equal(weights["server"], weights["allReduce"])
 
 
-@pytest.mark.more
 def test_bf16_gradients_change_only_rounding() -> None:
     half = with_servers(compression=Compression(method="bf16", error_feedback=False))
     weights = train_all(3, {"full": with_servers(), "half": half}, SYNC_EVERY_STEPS)
@@ -95,7 +93,6 @@ def test_bf16_gradients_change_only_rounding() -> None:
     torch.testing.assert_close(weights["half"], weights["full"], rtol=4e-3, atol=4e-3)
 
 
-@pytest.mark.more
 def test_nearly_lossless_compression_with_error_feedback() -> None:
     compressions = (
         Compression(),
@@ -121,7 +118,6 @@ def train_with_slow_rank(
     return staleness, trainer.done().weights.tolist(), dict(trainer.strategy.metrics())
 
 
-@pytest.mark.more
 @pytest.mark.parametrize("bound", [0, 3])
 def test_slow_rank_raises_staleness_up_to_bound(bound: int) -> None:
     staleness, weights, metrics = zip(*run_on_ranks(3, train_with_slow_rank, with_servers(2, bound)), strict=True)
@@ -130,7 +126,6 @@ def test_slow_rank_raises_staleness_up_to_bound(bound: int) -> None:
     assert not bound or 0 < metrics[0]["stalenessMean"] <= bound
 
 
-@pytest.mark.more
 def test_stale_server_is_replaced_between_sync_points(tmp_path: Path) -> None:
     ranks, gate = start_paused(tmp_path, replace(JOB, strategy=with_servers(1, 2)), 3, 20, rank=0, snapshot_steps=1)
     kill_and_recover(ranks, gate, 0)
@@ -141,7 +136,6 @@ def test_stale_server_is_replaced_between_sync_points(tmp_path: Path) -> None:
     assert last["lr"] == pytest.approx(0), "the reported rate follows the cosine schedule"
 
 
-@pytest.mark.more
 def test_checkpoint_of_three_servers_resumes_with_one(tmp_path: Path) -> None:
     config = with_args(JOB, "--dropout=0", "--noise=0")
     config = replace(config, checkpoint=CheckpointConfig(every_steps=SYNC_EVERY_STEPS, asynchronous=False))
@@ -154,7 +148,6 @@ def test_checkpoint_of_three_servers_resumes_with_one(tmp_path: Path) -> None:
     torch.testing.assert_close(actual, expected, rtol=2e-4, atol=2e-5)
 
 
-@pytest.mark.more
 def test_residuals_of_a_replica_stay_equal_after_a_failure(tmp_path: Path) -> None:
     """Otherwise the tensor-parallel ranks would send different gradients for the last layer, which both hold."""
     config = local_sgd.config("parameterServer", save=SYNC_EVERY_STEPS, max_staleness=2)
@@ -176,7 +169,6 @@ def is_snapshot_unchanged_by_updates(join_group: JoinGroup) -> bool:
     return all(map(torch.equal, collect_tensors(before), collect_tensors(state[0]), strict=True))
 
 
-@pytest.mark.more
 def test_updates_after_restore_do_not_change_snapshot() -> None:
     assert run_on_ranks(1, is_snapshot_unchanged_by_updates) == [True]
 
@@ -194,7 +186,6 @@ def count_optimizer_hook_calls(join_group: JoinGroup) -> int:
     return len(calls)
 
 
-@pytest.mark.more
 def test_optimizer_hooks_run_once_per_step_on_servers_only() -> None:
     assert run_on_ranks(2, count_optimizer_hook_calls) == [SYNC_EVERY_STEPS, 0]
 
@@ -221,7 +212,6 @@ def test_full_matrix_optimizer_is_rejected_with_tensor_parallelism() -> None:
         strategy.warm_up(load_example_batch(task, 2, CPU))
 
 
-@pytest.mark.more
 def test_fp16_matches_all_reduce() -> None:
     """fp16 has three digits, and the gradients are summed in another order. Clipping must use the unscaled norm."""
     configs = {
@@ -246,7 +236,6 @@ def overflow_on_last_rank(join_group: JoinGroup, config: StrategyConfig) -> tupl
     return changed[0], changed[1], trainer.strategy.precision.scale
 
 
-@pytest.mark.more
 @pytest.mark.parametrize("compression", ["none", "topK"])
 def test_overflow_on_one_rank_skips_step_and_lowers_all_scales(compression: str) -> None:
     config = with_servers(2, precision="fp16", compression=Compression(method=compression))

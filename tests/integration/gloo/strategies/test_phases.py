@@ -21,7 +21,6 @@ from support.scenarios.strategies import JoinGroup, RankTrainer, build_determini
 pytestmark = [pytest.mark.torch, pytest.mark.timeout(120)]
 
 
-@pytest.mark.more
 def test_stage_reports_waiting_for_first_microbatch() -> None:
     """Otherwise it would be blamed when the previous stage hangs."""
     _, last = run_on_ranks(2, record_phases, StrategyConfig(parallelism=Parallelism(stages=2, microbatches=4)))
@@ -35,7 +34,6 @@ def test_gpu_stage_may_wait_during_forward() -> None:
     assert get_forward_phase(gpu, shared=False) is get_forward_phase(cpu, shared=True) is Phase.SYNCHRONIZING
 
 
-@pytest.mark.more
 def test_sharded_layers_never_report_forward() -> None:
     """Otherwise a rank that waits inside a layer for a peer with slow data would be killed as hung."""
     plans = {

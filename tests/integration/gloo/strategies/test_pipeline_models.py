@@ -57,7 +57,6 @@ def test_models_with_own_forward_match_plain_loop() -> None:
     check_cases(2, trained, {"other outputs if it is split before 'blocks.1'": plain("side channel")})
 
 
-@pytest.mark.more
 def test_all_schedules_match_plain_loop() -> None:
     trained = {
         f"{name} {schedule}": plain(name, schedule=schedule)
@@ -73,7 +72,6 @@ def test_all_schedules_match_plain_loop() -> None:
     check_cases(2, trained, refused)
 
 
-@pytest.mark.more
 def test_dropout_does_not_depend_on_split() -> None:
     cases = {name: plain("dropout", name) for name in ("blocks.1", "blocks.3")}
     weights, _ = run_on_ranks(2, run_each, cases, train_with_seeds)
@@ -81,7 +79,6 @@ def test_dropout_does_not_depend_on_split() -> None:
         assert torch.allclose(torch.tensor(values), torch.tensor(weights["blocks.3"][name]), atol=1e-6), name
 
 
-@pytest.mark.more
 def test_hub_models_match_plain_loop() -> None:
     from support.tasks import hub_pipelines as hub
 
@@ -111,7 +108,6 @@ def test_hub_models_match_plain_loop() -> None:
     check_cases(2, trained, refused)
 
 
-@pytest.mark.more
 def test_other_families_match_plain_loop() -> None:
     from support.tasks.hub_pipelines import build_family
 
@@ -128,7 +124,6 @@ def test_other_families_match_plain_loop() -> None:
     check_cases(2, cases, {})
 
 
-@pytest.mark.more
 def test_tied_embeddings_combine_with_other_parallelism() -> None:
     from support.tasks.hub_pipelines import build
 
@@ -146,7 +141,6 @@ def test_tied_embeddings_combine_with_other_parallelism() -> None:
     check_cases(4, trained, refused)
 
 
-@pytest.mark.more
 @pytest.mark.parametrize(
     ("from_memory", "restore"), [(True, (6, "memory")), (False, (5, "volume"))], ids=["memory", "volume"]
 )

@@ -108,7 +108,6 @@ def send_opposite_gradients(join_group: JoinGroup) -> tuple[float, float]:
     return residual, max(step() for _ in range(5))
 
 
-@pytest.mark.more
 def test_differences_between_ranks_do_not_accumulate() -> None:
     """They cancel in the mean, so they could grow unnoticed in the residuals and cause a spike when a rank dies."""
     for residual, spike in run_on_ranks(2, send_opposite_gradients):

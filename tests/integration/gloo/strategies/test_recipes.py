@@ -20,7 +20,6 @@ from disttrain_contract.exits import ExitCode
 from disttrain_contract.strategy import Parallelism, StrategyConfig
 from disttrain_runtime import load_extra_state
 from disttrain_runtime.task.sampler import SampleOrder
-from support.cases import more
 from support.harness.gloo_ranks import Ranks
 from support.scenarios.jobs import (
     kill_and_recover,
@@ -97,7 +96,7 @@ def assert_matches(folder: Path, expected: dict[str, Any], *, averages: bool = T
 
 @pytest.mark.parametrize(
     ("first", "second"),
-    [("allReduce", "allReduce"), *more(("allReduce", "shard"), ("shard", "pipeline"), ("pipeline", "tensor"))],
+    [("allReduce", "allReduce"), ("allReduce", "shard"), ("shard", "pipeline"), ("pipeline", "tensor")],
 )
 def test_recipe_resumes_under_any_strategy(tmp_path: Path, first: str, second: str) -> None:
     """The checkpoint of step 6 precedes the evaluation of that step, which the schedule must see once."""
@@ -115,7 +114,6 @@ def test_recipe_resumes_under_any_strategy(tmp_path: Path, first: str, second: s
         assert read_events(output, "end") == read_events(output, "evaluation")[-1:]
 
 
-@pytest.mark.more
 @pytest.mark.parametrize(("strategy", "call", "step"), [("allReduce", 9, 8), ("allReduce", 7, 6), ("shard", 8, 8)])
 def test_recipe_recovers_from_killed_rank(tmp_path: Path, strategy: str, call: int, step: int) -> None:
     """The evaluation of step 6 or 9 is repeated, and the schedules must see it once."""
@@ -126,7 +124,6 @@ def test_recipe_recovers_from_killed_rank(tmp_path: Path, strategy: str, call: i
     assert_matches(tmp_path, train_reference(), averages=averages)
 
 
-@pytest.mark.more
 def test_schedule_follows_training_loss_of_each_epoch(tmp_path: Path) -> None:
     """The job restarts in the middle of the second epoch."""
     job = with_args(replace(JOB, evaluation=EvaluationConfig()), "--evaluates=false")
@@ -135,7 +132,6 @@ def test_schedule_follows_training_loss_of_each_epoch(tmp_path: Path) -> None:
     assert_matches(tmp_path, train_reference(SAMPLES // BATCH_SIZE, evaluates=False))
 
 
-@pytest.mark.more
 def test_average_in_optimizer_hook_continues(tmp_path: Path) -> None:
     job = RunConfig(entrypoint="support.tasks.recipes:build_hooked_averages")
     for steps in (6, 8):
@@ -144,7 +140,6 @@ def test_average_in_optimizer_hook_continues(tmp_path: Path) -> None:
     assert saved["closure.n_averaged"] == saved["partial.n_averaged"] == 8
 
 
-@pytest.mark.more
 @pytest.mark.parametrize("name", ["partial", "closure"])
 def test_unregistered_average_is_refused(tmp_path: Path, name: str) -> None:
     job = RunConfig(
@@ -155,7 +150,6 @@ def test_unregistered_average_is_refused(tmp_path: Path, name: str) -> None:
         assert "an AveragedModel is updated but is not in extra_state" in ranks.output()
 
 
-@pytest.mark.more
 def test_gan_is_referred_to_resumable_loops(tmp_path: Path) -> None:
     with Ranks(tmp_path, RunConfig(entrypoint="support.tasks.recipes:build_gan"), 1) as ranks:
         assert ranks.wait_for_exit() == [ExitCode.USER_ERROR]

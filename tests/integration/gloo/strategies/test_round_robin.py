@@ -20,7 +20,6 @@ from support.scenarios.sync_references import simulate_round_robin
 pytestmark = [pytest.mark.torch, pytest.mark.timeout(120)]
 
 
-@pytest.mark.more
 def test_matches_formula(tmp_path: Path) -> None:
     """After the last step, all ranks take their turn at once."""
     run(tmp_path, "job", config("roundRobin", accumulate=3, every_steps=2), 4)
@@ -36,7 +35,6 @@ def test_killed_rank_keeps_progress_since_its_turn(tmp_path: Path) -> None:
     torch.testing.assert_close(weights(tmp_path, "job"), simulate_round_robin(WORLD, 2), rtol=1e-4, atol=1e-5)
 
 
-@pytest.mark.more
 def test_single_rank_equals_plain_training(tmp_path: Path) -> None:
     run(tmp_path, "plain", config("allReduce"), 1)
     run(tmp_path, "job", config("roundRobin", every_steps=3), 1)

@@ -192,7 +192,6 @@ def check_warmup(join_group):
         assert not torch.allclose(compressed.train(3, 4), expected[3], atol=1e-5)
 
 
-@pytest.mark.more
 def test_power_sgd_begins_as_plain_ddp():
     run_on_ranks(2, check_warmup)
 
@@ -210,7 +209,6 @@ def check_overflow(join_group):
             assert torch.allclose(scaled.train(4), expected, atol=1e-5), name
 
 
-@pytest.mark.more
 def test_overflow_on_one_rank_leaves_no_trace():
     run_on_ranks(2, check_overflow)
 
@@ -225,7 +223,6 @@ def check_unused_residual(join_group):
     assert not torch.equal(*residuals[:2]) and torch.equal(*residuals[1:])
 
 
-@pytest.mark.more
 def test_unused_parameter_keeps_its_residual():
     run_on_ranks(2, check_unused_residual)
 
@@ -241,7 +238,6 @@ def check_later_calls(join_group):
     assert (group.all_gather_tensor(gradient) == gradient).all()
 
 
-@pytest.mark.more
 def test_wrapper_averages_gradients_after_its_calls():
     run_on_ranks(2, check_later_calls)
 

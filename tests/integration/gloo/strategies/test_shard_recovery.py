@@ -13,7 +13,6 @@ import torch
 
 from disttrain_contract.env import CheckpointConfig, EvaluationConfig
 from disttrain_contract.messages import RecoveryReport
-from support.cases import more
 from support.harness.gloo_ranks import Ranks, StepGate
 from support.scenarios import local_sgd
 from support.scenarios.jobs import (
@@ -56,7 +55,6 @@ def assert_ends_like_single_process(folder: Path, ranks: Ranks) -> None:
     assert ranks.reports.progress.metrics["evalLoss"] == pytest.approx(expected.metrics["evalLoss"], rel=1e-4)
 
 
-@pytest.mark.more
 def test_pipeline_with_replicas_grows_and_shrinks_without_volume(tmp_path: Path) -> None:
     """Two replicas become three after four steps, and one after four more."""
     gate = StepGate(tmp_path, 4 * 2)
@@ -89,7 +87,6 @@ def test_stopped_pipeline_grows_from_snapshots(tmp_path: Path) -> None:
     assert_ends_like_single_process(tmp_path, ranks)
 
 
-@pytest.mark.more
 def test_renumbered_ranks_swap_shards(tmp_path: Path) -> None:
     """Ranks 1 and 2 become ranks 0 and 1, so each holds the stage that the other needs."""
     # Without dropout, whose masks depend on the number of replicas.
@@ -105,7 +102,6 @@ def test_renumbered_ranks_swap_shards(tmp_path: Path) -> None:
     assert_state_close(load_state(tmp_path, "job"), load_state(tmp_path, "baseline"))
 
 
-@pytest.mark.more
 def test_tensor_parallel_replica_leaves_and_rejoins(tmp_path: Path) -> None:
     ranks, gate = start_paused(tmp_path, with_parallelism(SNAPSHOT_JOB, tensor=2), 4, 7, snapshot_steps=3)
     with ranks:
@@ -117,7 +113,6 @@ def test_tensor_parallel_replica_leaves_and_rejoins(tmp_path: Path) -> None:
     assert [source for _, source in list_restores(ranks)] == ["none", "memory", "memory"]
 
 
-@pytest.mark.more
 def test_snapshots_of_another_layout_are_ignored(tmp_path: Path) -> None:
     ranks, gate = start_paused(tmp_path, FULL, 3, 7, snapshot_steps=3)
     with ranks:
@@ -127,7 +122,6 @@ def test_snapshots_of_another_layout_are_ignored(tmp_path: Path) -> None:
     assert list_restores(ranks) == [(0, "none"), (5, "volume")]
 
 
-@pytest.mark.more
 def test_second_failure_before_new_snapshots(tmp_path: Path) -> None:
     """The replacement dies right after it has received its shard, of which its buddy still has the copy."""
     run_job(tmp_path, "baseline", FULL, 3)
@@ -148,7 +142,6 @@ def test_second_failure_before_new_snapshots(tmp_path: Path) -> None:
     assert_bitwise_equal(tmp_path)
 
 
-@pytest.mark.more
 def test_failed_diloco_replica_keeps_its_progress(tmp_path: Path) -> None:
     """One fragment is synchronized after step 12, and the other was after step 10."""
     config = local_sgd.config("diLoCo", "--optimizer=sgd", every_steps=4, fragments=2)
@@ -192,11 +185,9 @@ def build_with_attributes(**arguments):
     ("config", "call", "source"),
     [
         (with_pipeline(SNAPSHOT_JOB), 8 * 4, "memory"),
-        *more(
-            (with_pipeline(replace(SNAPSHOT_JOB, recovers_from_memory=False)), 8 * 4, "volume"),
-            (with_parallelism(SNAPSHOT_JOB, shard="full"), 8, "memory"),
-            (with_parallelism(SNAPSHOT_JOB, tensor=2), 8, "memory"),
-        ),
+        (with_pipeline(replace(SNAPSHOT_JOB, recovers_from_memory=False)), 8 * 4, "volume"),
+        (with_parallelism(SNAPSHOT_JOB, shard="full"), 8, "memory"),
+        (with_parallelism(SNAPSHOT_JOB, tensor=2), 8, "memory"),
     ],
 )
 def test_attributes_are_restored_and_confirmed(tmp_path, config, call, source):

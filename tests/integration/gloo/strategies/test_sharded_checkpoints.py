@@ -45,7 +45,6 @@ def list_file_stems(job_dir: Path) -> set[str]:
     return {name.partition(".")[0] for name in checkpoint_files(job_dir, 5)}
 
 
-@pytest.mark.more
 def test_each_rank_writes_its_shard_and_final_model_is_full(tmp_path: Path) -> None:
     run_job(tmp_path, "job", FULL, 3)
     assert list_file_stems(tmp_path / "job") == {f"{kind}_{r}" for r in range(3) for kind in ("structure", "part")}
@@ -56,7 +55,6 @@ def test_each_rank_writes_its_shard_and_final_model_is_full(tmp_path: Path) -> N
     }
 
 
-@pytest.mark.more
 def test_only_first_replica_writes(tmp_path: Path) -> None:
     run_job(tmp_path, "job", with_parallelism(ASYNCHRONOUS, tensor=2), 4)
     assert list_file_stems(tmp_path / "job") == {"structure_0", "structure_1", "part_0", "part_1"}
@@ -76,7 +74,6 @@ def test_checkpoint_from_snapshot_equals_one_from_live_tensors(tmp_path: Path) -
     assert_bitwise_equal(tmp_path)
 
 
-@pytest.mark.more
 def test_failure_during_shard_write_loses_only_that_checkpoint(tmp_path: Path) -> None:
     """Rank 1 hangs in the save of step 5 while training continues, and dies in step 8. The new group saves at once."""
     run_job(tmp_path, "baseline", FULL, 3)
@@ -88,7 +85,6 @@ def test_failure_during_shard_write_loses_only_that_checkpoint(tmp_path: Path) -
     assert_bitwise_equal(tmp_path)
 
 
-@pytest.mark.more
 def test_best_checkpoint_waits_for_slow_shard(tmp_path: Path) -> None:
     """The first evaluation, after step 6, is the best so far."""
     evaluation = EvaluationConfig(every_steps=6, metric="evalLoss")

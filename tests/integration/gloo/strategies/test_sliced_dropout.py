@@ -25,14 +25,12 @@ def test_only_replicated_regions_share_their_draws():
     assert len(first["late"]["features"][0]) == 2 * len(first["tensor"]["features"][0])
 
 
-@pytest.mark.more
 def test_adapter_drops_the_same_inputs_on_each_rank():
     pytest.importorskip("peft")
     first, second = (each["lora"] for each in run_on_ranks(2, record_draws, ["lora"]))
     assert list_shared(first, second) == {"residual", "samples", "weights"}
 
 
-@pytest.mark.more
 def test_stages_of_a_pipeline_do_the_same():
     first, second, third, fourth = (each["pipeline"] for each in run_on_ranks(4, record_draws, ["pipeline"]))
     assert list_shared(first, second) == list_shared(third, fourth) == {"residual", "samples", "weights"}

@@ -28,8 +28,6 @@ CASES = [
     (replace(PLAIN, plans=("server",), optimizer="global norm"), MATCHED, ""),
     (replace(PIPELINE, optimizer="global norm"), REFUSED, "couples the model's parameters"),
     (replace(PLAIN, plans=("sequence",), layers=("sum over positions",), plan_source="task"), REFUSED, "positions"),
-]
-MORE_CASES = [
     (replace(PLAIN, plans=("pipeline", "hybrid"), layers=("experts",) * 3, schedule="zeroBubble"), MATCHED, ""),
     (replace(PIPELINE, loss="contrastive", microbatches=8), REFUSED, "nothing would be learned"),
     (replace(PIPELINE, loss="balancing", microbatches=2), MATCHED, "2 data-parallel ranks and 2 microbatches"),
@@ -41,9 +39,8 @@ MORE_CASES = [
 ]
 
 
-@pytest.mark.parametrize("table", [CASES, pytest.param(MORE_CASES, marks=pytest.mark.more)], ids=["main", "more"])
-def test_split_is_right_or_refused(table):
-    cases = [case for case, _, _ in table]
+def test_split_is_right_or_refused():
+    cases = [case for case, _, _ in CASES]
     outcomes = run_cases(cases, MP_CONTEXT)
-    pairs = zip(table, outcomes, strict=True)
+    pairs = zip(CASES, outcomes, strict=True)
     assert not [(c, got) for (c, verdict, words), got in pairs if got.verdict is not verdict or words not in got.detail]

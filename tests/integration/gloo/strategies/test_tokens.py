@@ -19,7 +19,6 @@ from disttrain_contract.strategy import Parallelism, Privacy, StrategyConfig, Sy
 from disttrain_runtime.errors import TaskError
 from disttrain_runtime.task.sampler import SampleOrder
 from disttrain_runtime.task.strategies import make_strategy
-from support.cases import more
 from support.harness.gloo_group import run_on_ranks
 from support.harness.gloo_ranks import RankMessages
 from support.scenarios.jobs import assert_bitwise_equal, kill_and_recover, list_restores, run_job, start_paused
@@ -83,9 +82,7 @@ def _mean(outputs: Tensor, targets: Tensor) -> Tensor:
     return nn.functional.cross_entropy(outputs.flatten(0, 1), targets.flatten(), ignore_index=PADDING)
 
 
-@pytest.mark.parametrize(
-    ("world", "configs"), [(3, ANY_WORLD_SIZE), *more((2, ALL_REDUCE | TWO_RANKS), (4, TWO_REPLICAS))]
-)
+@pytest.mark.parametrize(("world", "configs"), [(3, ANY_WORLD_SIZE), (2, ALL_REDUCE | TWO_RANKS), (4, TWO_REPLICAS)])
 def test_unequal_lengths_match_single_process(world: int, configs: dict[str, StrategyConfig]) -> None:
     """Many microbatches contain only padding, so that their mean loss is NaN, and some ranks get no sample."""
     weights, loss, accuracy = train_reference()
@@ -98,7 +95,6 @@ def test_unequal_lengths_match_single_process(world: int, configs: dict[str, Str
             assert rank[name][1] == pytest.approx({"evalLoss": loss, "accuracy": accuracy}, rel=1e-4), name
 
 
-@pytest.mark.more
 def test_batches_without_tokens_leave_weights_unchanged() -> None:
     """This includes the methods that weight replicas by their token counts, which are all zero."""
     configs = (
@@ -112,7 +108,6 @@ def test_batches_without_tokens_leave_weights_unchanged() -> None:
         assert not metrics
 
 
-@pytest.mark.more
 def test_round_robin_weights_updates_by_tokens() -> None:
     """All replicas synchronize after the last step, so a job of one step equals one step of a single process."""
     results = run_on_ranks(
@@ -121,7 +116,6 @@ def test_round_robin_weights_updates_by_tokens() -> None:
     torch.testing.assert_close(torch.tensor(results[0]["turns"][0]), torch.tensor(results[0]["one"][0]))
 
 
-@pytest.mark.more
 def test_reports_do_not_depend_on_world_size(tmp_path: Path) -> None:
     one, three = (run_job(tmp_path, f"{world}", TASK, world).reports for world in (1, 3))
     assert three.of(Progress)[0].loss == pytest.approx(one.of(Progress)[0].loss, rel=1e-5)
@@ -135,7 +129,6 @@ def read_losses(reports: RankMessages) -> dict[int, float]:
     return {step: values["loss"] for step, values in reports.training_metrics.items()}
 
 
-@pytest.mark.more
 def test_recovers_from_failure_before_token_count_is_exchanged(tmp_path: Path) -> None:
     ranks, gate = start_paused(tmp_path, TASK, 3, 13, rank=1, snapshot_steps=1)
     kill_and_recover(ranks, gate, 1)

@@ -48,7 +48,6 @@ FSDP = StrategyConfig(parallelism=Parallelism(shard="full"))
 ZERO_BUBBLE = Parallelism(stages=2, schedule="zeroBubble", microbatches=2, split=("1", "2", "3"))
 
 
-@pytest.mark.more
 def test_unusual_parameters_on_two_ranks() -> None:
     one, other = run_on_ranks(2, run_short_checks)
     assert one["missing gradients"] == other["missing gradients"] == [2.0, 2.0, 3.0, None]
@@ -62,7 +61,6 @@ def test_unusual_parameters_on_two_ranks() -> None:
     assert one["batch norm"] == 2, "tensor-parallel ranks both see the two samples of a batch"
 
 
-@pytest.mark.more
 @pytest.mark.parametrize(
     ("build", "config"),
     [
@@ -122,7 +120,6 @@ def test_tokenizer_output_is_moved_and_sliced() -> None:
     assert slice_samples(encoding, 0, 2, 4).ids.shape == (2, 2) and encoding.ids.shape == (4, 2)
 
 
-@pytest.mark.more
 def test_compiled_model_is_saved_without_prefix() -> None:
     plain, compiled = (
         make_strategy(StrategyConfig(), replace(build_unused_layer_task(), model=m), torch.device("cpu"))
@@ -133,7 +130,6 @@ def test_compiled_model_is_saved_without_prefix() -> None:
     assert compiled.fingerprint() == plain.fingerprint()
 
 
-@pytest.mark.more
 def test_sharded_compiled_model_is_saved_without_prefix() -> None:
     weights, _ = run_on_ranks(2, train_task, FSDP, build_compiled_task)
     assert set(weights) == set(UnusedLayerModel().state_dict())
@@ -167,7 +163,6 @@ def start_strategy(model: nn.Module, config: StrategyConfig) -> tuple[Any, Batch
     return strategy, batch
 
 
-@pytest.mark.more
 @pytest.mark.parametrize("is_used_in_warm_up", [False, True])
 def test_residual_of_unused_layer_is_kept(is_used_in_warm_up: bool) -> None:
     """The optimizer skips that layer, whatever was sent for it."""

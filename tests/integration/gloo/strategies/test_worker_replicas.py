@@ -128,7 +128,7 @@ def compare_with_torch(join_group, synchronization, momentum):
 
 @pytest.mark.parametrize(
     ("synchronization", "momentum"),
-    [(AVERAGING, 0.0), pytest.param(ONLY_PARAMETERS, 0.9, marks=pytest.mark.more)],
+    [(AVERAGING, 0.0), (ONLY_PARAMETERS, 0.9)],
     ids=["modelAveraging", "diLoCo"],
 )
 def test_matches_post_local_sgd(synchronization, momentum):
@@ -153,7 +153,6 @@ def check_compression(join_group):
         assert all(torch.equal(other, weights) for other in others), method
 
 
-@pytest.mark.more
 def test_compressed_changes_leave_worker_once():
     run_on_ranks(WORLD, check_compression)
 
@@ -169,7 +168,6 @@ def check_buffers(join_group):
     torch.testing.assert_close(task.model[0].running_mean, expected)
 
 
-@pytest.mark.more
 def test_batch_statistics_cover_all_ranks():
     run_on_ranks(WORLD, check_buffers)
 
@@ -182,6 +180,5 @@ def check_sparse_gradients(join_group):
         trainer.train(range(1))
 
 
-@pytest.mark.more
 def test_sparse_gradients_are_refused():
     run_on_ranks(PER_WORKER, check_sparse_gradients)
