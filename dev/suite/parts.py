@@ -153,7 +153,7 @@ _CLIENTS = Selection(
 _INSTALLED_TORCH = Selection(("tests/integration/runtime/test_installed_torch.py",), options=_SERIAL)
 _TASKS = Selection(
     (
-        f"{_LOCAL[0]}/test_run.py::test_rerun_resumes_only_the_same_task",
+        f"{_LOCAL[0]}/test_next_job.py::test_rerun_resumes_only_the_same_task",
         f"{_LOCAL[0]}/test_verify.py::test_long_task_is_stopped_and_identical",
     )
 )

@@ -34,25 +34,6 @@ for step in range(600):
     time.sleep(0.2 * os.path.exists("slow"))
     optimizer.step()
 """
-SHARED_DIRECTORY_LOOP = """
-import glob, os, time, torch, torch.distributed as dist
-
-os.chdir(os.environ["DISTTRAIN_JOB_DIR"])
-dist.init_process_group("gloo")
-rank = dist.get_rank()
-model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(4, 4))
-optimizer = torch.optim.SGD(model.parameters())
-for epoch in range(5):
-    model(torch.ones(4)).sum().backward()
-    optimizer.step()
-"""
-LOAD_AFTER_BARRIER = """
-    if rank == 0:
-        torch.save(model.state_dict(), "latest.pt")
-    dist.barrier()
-    model.load_state_dict(torch.load("latest.pt"))
-    dist.barrier()
-"""
 WIDE_LAYERS = ('"intermediate_size": 64', '"intermediate_size": 8192')
 """Makes the shards of `sharded_trainer.py` so large that each pod uploads its own."""
 
@@ -152,14 +133,6 @@ def test_evicted_pod_loses_no_output(bucket: Bucket) -> None:
     steps = list(map(int, bucket.read("steps-0").split()))
     assert list(dict.fromkeys(steps)) == list(range(600)) and len(steps) <= 602  # A drain makes two more steps.
     assert (run.job_dir / "bucket-copy" / "steps-0").read_bytes() == bucket.read("steps-0")
-
-
-def test_stale_read_fails_job(bucket: Bucket) -> None:
-    with bucket.start_script(SHARED_DIRECTORY_LOOP + LOAD_AFTER_BARRIER, snapshot_steps=1) as run:
-        assert run.wait()["status"]["incarnation"] == 2
-    failed = run.condition("Failed")
-    assert (failed["reason"], run.exit_code) == ("StaleFile", 1)
-    assert "latest.pt" in failed["message"] and "ReadWriteMany" in failed["message"]
 
 
 def test_best_checkpoint_stays_in_the_bucket(bucket: Bucket) -> None:

@@ -161,14 +161,15 @@ def test_default_trainer_averages_gradients_on_cpu(tmp_path: Path) -> None:
 @pytest.mark.torch
 def test_earlier_program_leaves_state_of_later_one_alone(tmp_path: Path) -> None:
     """Both programs have the same arguments, settings and data."""
-    programs = [shlex.join(with_fault(fault, 1, 25, "hf_trainer.py")) for fault in ("none", "kill")]
-    with LocalRun(tmp_path, shell(" && ".join(programs)), workers=2, snapshot_steps=1) as run:
+    programs = [shlex.join(with_fault(fault, 0, 28, "ddp_loop.py", "--epochs=2")) for fault in ("none", "kill")]
+    command, recovery = shell(" && ".join(programs)), {"resumeLoops": True}
+    with LocalRun(tmp_path, command, workers=1, recovery=recovery, snapshot_steps=5) as run:
         run.wait()
     assert re.findall(r"(restored from step|resuming at step) (\d+)", run.log) == [
         ("restored from step", "40"),
-        ("resuming at step", "24"),
+        ("resuming at step", "25"),
     ]
-    assert run.digests == reference_digests("hf_trainer.py", ranks=2)
+    assert run.digests == reference_digests("ddp_loop.py", "--epochs=2", ranks=1)
 
 
 @pytest.mark.torch

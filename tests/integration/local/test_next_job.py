@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from support.harness.local_run import LocalRun
+from support.harness.local_run import LocalRun, find_condition
 
 pytestmark = pytest.mark.torch
 
@@ -84,3 +84,37 @@ def test_failed_job_continues_in_a_renamed_directory(tmp_path: Path) -> None:
     (tmp_path / "first").rename(tmp_path / "second")
     (tmp_path / "second/job").rename(tmp_path / "second/baseline")
     assert summarize(run_job(tmp_path / "second", 1, "--output-dir", "baseline")) == (0, 6, 1)
+
+
+TASK = """
+import torch
+from disttrain_runtime.task import Task
+
+def build(steps: int = 3) -> Task:
+    data = torch.utils.data.TensorDataset(torch.randn(8, 2), torch.randn(8, 1))
+    return Task(
+        model=torch.nn.Linear(2, 1), train_data=data, loss=torch.nn.functional.mse_loss,
+        optimizer=lambda parameters: torch.optim.SGD(parameters, lr=0.01), batch_size=4, steps=steps,
+    )
+"""
+
+
+def test_rerun_resumes_only_the_same_task(tmp_path: Path) -> None:
+    (tmp_path / "tiny.py").write_text(TASK)
+    options = ["--entrypoint", "tiny:build", "--", "--steps", "100000000"]
+    with LocalRun(tmp_path, cli=["--workers", "2", *options], snapshot_steps=None) as run:
+        run.wait_for_step(1)
+        run.terminate()
+        saved = run.wait()["status"]["checkpoint"]["lastCommitted"]["step"]
+    with LocalRun(tmp_path, cli=options, snapshot_steps=None) as run:
+        run.wait_for_step(saved + 1)
+        assert run.status["checkpoint"]["inheritedStep"] == saved
+        steps = run.wait_until(lambda: [step for step, _ in run.curves.series["loss"] if step > saved])
+        assert run.curves.series["loss"][0][0] <= saved < steps[0]
+        assert saved in [record.step for record in run.curves.checkpoints]
+    (tmp_path / "tiny.py").write_text(TASK.replace("0.01", "0.02"))
+    with LocalRun(tmp_path, cli=options, snapshot_steps=None) as run:
+        failed = find_condition(run.wait(), "Failed")
+    assert failed["reason"] == "RunChanged"
+    assert "the script's digest" in failed["message"]
+    assert "--checkpoint-resume Always" in failed["message"]

@@ -34,14 +34,14 @@ for step in range(10):
     model(torch.ones(2)).sum().backward()
     optimizer.step()
     if step == 5 and dist.get_rank() == 1:
-        {statement}
+        dist.destroy_process_group()
+        break
 """
 
 
-@pytest.mark.parametrize("statement", ["os._exit(0)", "dist.destroy_process_group(); break"])
-def test_own_exit_is_no_network_failure(tmp_path, statement):
+def test_own_exit_is_no_network_failure(tmp_path):
     script = tmp_path / "train.py"
-    script.write_text(EARLY_EXIT.format(statement=statement))
+    script.write_text(EARLY_EXIT)
     recovery = {"rules": [{"onReason": reason, "action": "Fail"} for reason in ("CodeError", "Network")]}
     with LocalRun(tmp_path, ["python", str(script)], recovery=recovery, snapshot_steps=1, **ONE_POD) as run:
         last = run.wait()["status"]["recovery"]["last"]

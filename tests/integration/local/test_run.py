@@ -183,38 +183,3 @@ def test_python_on_the_path_is_used_if_it_has_torch(tmp_path: Path, has_torch: b
     assert f"prefix {tmp_path / 'venv' if has_torch else sys.prefix}\n" in result.stdout, result.stdout + result.stderr
     assert "imported the program's libraries" in result.stdout
     assert ("has no torch" in result.stderr) != has_torch
-
-
-TASK = """
-import torch
-from disttrain_runtime.task import Task
-
-def build(steps: int = 3) -> Task:
-    data = torch.utils.data.TensorDataset(torch.randn(8, 2), torch.randn(8, 1))
-    return Task(
-        model=torch.nn.Linear(2, 1), train_data=data, loss=torch.nn.functional.mse_loss,
-        optimizer=lambda parameters: torch.optim.SGD(parameters, lr=0.01), batch_size=4, steps=steps,
-    )
-"""
-
-
-@pytest.mark.torch
-def test_rerun_resumes_only_the_same_task(tmp_path: Path) -> None:
-    (tmp_path / "tiny.py").write_text(TASK)
-    options = ["--entrypoint", "tiny:build", "--", "--steps", "100000000"]
-    with LocalRun(tmp_path, cli=["--workers", "2", *options], snapshot_steps=None) as run:
-        run.wait_for_step(1)
-        run.terminate()
-        saved = run.wait()["status"]["checkpoint"]["lastCommitted"]["step"]
-    with LocalRun(tmp_path, cli=options, snapshot_steps=None) as run:
-        run.wait_for_step(saved + 1)
-        assert run.status["checkpoint"]["inheritedStep"] == saved
-        steps = run.wait_until(lambda: [step for step, _ in run.curves.series["loss"] if step > saved])
-        assert run.curves.series["loss"][0][0] <= saved < steps[0]
-        assert saved in [record.step for record in run.curves.checkpoints]
-    (tmp_path / "tiny.py").write_text(TASK.replace("0.01", "0.02"))
-    with LocalRun(tmp_path, cli=options, snapshot_steps=None) as run:
-        failed = find_condition(run.wait(), "Failed")
-    assert failed["reason"] == "RunChanged"
-    assert "the script's digest" in failed["message"]
-    assert "--checkpoint-resume Always" in failed["message"]

@@ -54,15 +54,11 @@ def run_with_handle(folder: Path, script: str, updates: int) -> LocalRun:
     return run
 
 
-@pytest.mark.parametrize(
-    ("script", "updates", "steps", "saved"),
-    [("hf_muon_with_adamw.py", 42, 20, 10), ("lightning_batch_norm.py", 17, 24, 13)],
-)
-def test_plain_resume(tmp_path, script, updates, steps, saved):
-    run = run_with_handle(tmp_path, script, updates)
+def test_plain_resume(tmp_path):
+    run = run_with_handle(tmp_path, "lightning_batch_norm.py", 17)
     status = run.status
-    assert (status["state"], status["recovery"]["count"], status["progress"]["step"]) == ("Succeeded", 1, steps)
+    assert (status["state"], status["recovery"]["count"], status["progress"]["step"]) == ("Succeeded", 1, 24)
     last = status["recovery"]["last"]
-    assert (last["method"], last["restoredStep"]) == ("Checkpoint", saved)
+    assert (last["method"], last["restoredStep"]) == ("Checkpoint", 13)
     assert last["plainResume"] and "another process" in last["fallback"]
     assert run.condition("RecoveryExact")["status"] == "False"

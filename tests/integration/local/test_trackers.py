@@ -16,7 +16,10 @@ FAULTS = ("0:2:1:SIGKILL", "0:5:0:SIGKILL", "1:3:0:SIGTERM")
 """Rank zero loses its peer, is killed, and is stopped together with the other rank."""
 
 
-@pytest.mark.parametrize(("framework", "workers"), [("loop", 1), ("trainer", 2), ("lightning", 2)])
+@pytest.mark.parametrize(
+    ("framework", "workers"),
+    [("loop", 1), *(pytest.param(name, 2, marks=pytest.mark.release) for name in ("trainer", "lightning"))],
+)
 def test_each_fold_has_one_run(tmp_path: Path, framework: str, workers: int) -> None:
     env = {
         "PYTHONPATH": f"{ensure_overlay('trackers')}{os.pathsep}{build_environment()['PYTHONPATH']}",
