@@ -463,7 +463,7 @@ class TrainingSession:
                 )
         self._state.track(roots, world_size)
         if (tracker := self._state.carried.tracker) is not None:
-            self._guard.watch_datasets(tracker.objects)
+            self._guard.watch_datasets(tracker.graph.objects)
         if call.is_sharded:
             num_shards = call.num_shards or self._points.client.count_shards(world_size)
             self._snapshots.num_shards = self._reviewer.num_shards = num_shards

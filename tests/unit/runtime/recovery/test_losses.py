@@ -23,7 +23,8 @@ from tqdm import tqdm
 
 from disttrain_runtime.rank.checks import Deviation
 from disttrain_runtime.recovery.snapshots.state_file import StateFile
-from disttrain_runtime.recovery.tracking import graph, items, other_optimizers, tracker, watchers
+from disttrain_runtime.recovery.state.carriers import tensors
+from disttrain_runtime.recovery.tracking import graph, items, other_optimizers, watchers
 from disttrain_runtime.recovery.tracking.carried import Export
 from disttrain_runtime.serialization.packed import PackedState
 from support.harness.tracked_state import Process, restart
@@ -141,7 +142,7 @@ def test_large_array_is_restored(create, monkeypatch):
     def advance(owner):
         np.asarray(owner.value)[50, 1] += 1
 
-    monkeypatch.setattr(tracker, "LARGE_BYTES", 100)
+    monkeypatch.setattr(tensors, "LARGE_BYTES", 100)
     _, new, losses = restart(create, advance)
     assert (float(new.value[50, 1]), losses) == (2, {})
 
@@ -168,7 +169,7 @@ def test_overlapping_windows_are_read_once():
 
 
 def test_large_mapped_data_is_not_read(tmp_path, monkeypatch):
-    monkeypatch.setattr(tracker, "LARGE_BYTES", 100)
+    monkeypatch.setattr(tensors, "LARGE_BYTES", 100)
     np.zeros(999, "float32").tofile(path := str(tmp_path / "data"))
     process = Process(lambda: [np.asarray(np.memmap(path, "float32")), torch.from_file(path, size=999)])
     process.owner.value[0][1] = 1

@@ -81,7 +81,7 @@ def test_annotated_constructor_names_and_orders_objects_as_in_0_6_0(start):
     script = sys.modules["lazy_script"]
     script.sizes, dropout = torch.nn.Identity(), torch.nn.Dropout()
     roots = StateRoots(models={}, objects={"batch": script.batches[0], "callback": [script.sizes, dropout]})
-    objects = StateTracker(roots, torch.device("cpu")).objects
+    objects = StateTracker(roots, torch.device("cpu")).graph.objects
     modules = [path for path, value in objects.items() if isinstance(value, torch.nn.Module)]
     assert modules == ["lazy_script.sizes", "callback[1]"]
 

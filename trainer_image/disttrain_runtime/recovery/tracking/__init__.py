@@ -6,7 +6,7 @@ the weights, a teacher, a queue of negatives, a counter. Read the modules in thi
 - `records`: `CheckedState`, with which the session saves that state and checks the state that a framework has loaded.
 - `optimizers`: `OptimizerState`, which copies optimizers exactly and without their `state_dict` methods.
 - `carried`: `CarriedState`, which exports and loads the tracked state.
-- `tracker`: finds the entries that change.
+- `tracker`: finds the entries that change, through the carriers in `state.carriers`. `roots` says where it starts.
 - `watchers`: notice changes without copying unchanged values.
 - `items`: does the same inside containers with very many items. `mapped` finds the data that is not read.
 - `positions`: the position of a file or of a simple iterator.
@@ -21,6 +21,6 @@ the weights, a teacher, a queue of negatives, a counter. Read the modules in thi
 - `contents`: reads and writes an object of any kind.
 - `classes`: the facts that a library's class reveals about its instances, such as that they are clients.
 - `other_optimizers`: optimizers that step although no root leads to them.
-- `hooks` and `schedules`: the parts of a set-up that training has replaced, which no load restores.
+- `untracked`, `hooks` and `schedules`: the parts of a set-up that training has replaced, which no load restores.
 - `adapters`: state that is reached through methods instead of attributes, including `register_state`.
 """

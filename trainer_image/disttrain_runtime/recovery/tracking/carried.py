@@ -19,13 +19,16 @@ from torch import Tensor
 from disttrain_runtime.errors import PeerGoneError, RecoveryError
 from disttrain_runtime.rank.checks import Check, Deviation, RecoveryChecks
 from disttrain_runtime.recovery.rank_state import from_bytes, join_parts, split_parts
+from disttrain_runtime.recovery.state.carriers.streams import Positions
+from disttrain_runtime.recovery.state.carriers.tensors import LARGE_BYTES
 from disttrain_runtime.recovery.tracking.clocks import has_reading
+from disttrain_runtime.recovery.tracking.contents import count_bytes
 from disttrain_runtime.recovery.tracking.encoding import Encoded
 from disttrain_runtime.recovery.tracking.library_generators import LibraryGenerators
 from disttrain_runtime.recovery.tracking.optimizers import OptimizerState
 from disttrain_runtime.recovery.tracking.outputs import OUTPUT_NAME
 from disttrain_runtime.recovery.tracking.storage import SharedStorage
-from disttrain_runtime.recovery.tracking.tracker import LARGE_BYTES, POSITION, Losses, StateRoots, StateTracker
+from disttrain_runtime.recovery.tracking.tracker import Losses, StateRoots, StateTracker
 from disttrain_runtime.serialization.digests import compute_checksums, digest_tensor, summarize_names
 from disttrain_runtime.serialization.host_copy import HostCopy
 from disttrain_runtime.serialization.parts import flatten_to_bytes
@@ -183,7 +186,7 @@ class CarriedState:
             tracker = self.tracker = StateTracker(roots, self._device, optimizers.list_ids() if optimizers else ())
             self._optimizers = None if roots.is_opaque else optimizers
             self._storage = SharedStorage(partial(_list_initial_tensors, tracker, self._optimizers))
-            self._generators = LibraryGenerators(tracker.object_ids)
+            self._generators = LibraryGenerators(tracker.graph.paths)
 
     def _list_optimizer_tensors(self) -> dict[str, Tensor]:
         tensors = self._optimizers.list_created_tensors() if self._optimizers else {}
@@ -245,7 +248,7 @@ class CarriedState:
         if (tracker := self.tracker) is None:
             return {}
         weights = tracker.list_paths(tracker.roots.list_weights().values())
-        return {path: checksum for path, checksum in tracker.constants.checksums.items() if path not in weights}
+        return {path: value for path, value in tracker.tensors.constants.checksums.items() if path not in weights}
 
     @staticmethod
     def _select_constants(tracker: StateTracker, paths: Mapping[str, str]) -> Iterator[str]:
@@ -255,7 +258,7 @@ class CarriedState:
         )
         derived = tracker.list_paths(buffer for _, module in owners for buffer in get_buffer_table(module).values())
         room = _MAX_CONSTANT_BYTES
-        for size, path in sorted((tracker.count_bytes(path), path) for path in paths.keys() - derived):
+        for size, path in sorted((count_bytes(tracker.get_value(path)), path) for path in paths.keys() - derived):
             if (room := room - size) >= 0:
                 yield path
 
@@ -303,7 +306,7 @@ class CarriedState:
                 keys, values = _decode_counters(counters) if counters else (set(export.entries), {})
                 # The way to the position may read a file, a queue or an iterator again.
                 entries = {k: v for k, v in export.entries.items() if k in keys and not tracker.is_consumed(k)} | values
-                tracker.load({key: entry for key, entry in entries.items() if not key.endswith(POSITION)}, {})
+                tracker.load({key: entry for key, entry in entries.items() if not key.endswith(Positions.suffix)}, {})
                 tracker.convert_clocks(keys, export.clock)
 
     def report(self, export: Export, checks: RecoveryChecks) -> None:
@@ -320,7 +323,7 @@ class CarriedState:
         def list_other_constants() -> list[str]:
             own = self._list_constants()
             if export.kinds is None:  # Such a record has the checksum of a few elements of a large tensor.
-                own = {path: checksum for path, checksum in own.items() if tracker.count_bytes(path) <= LARGE_BYTES}
+                own = {path: own[path] for path in own if count_bytes(tracker.get_value(path)) <= LARGE_BYTES}
             return [path for path, checksum in export.checksums.items() if own.get(path, checksum) != checksum]
 
         def list_created(decoded: Mapping[str, Tensor]) -> dict[str, Tensor]:
@@ -347,7 +350,7 @@ class CarriedState:
 
 
 def _list_initial_tensors(tracker: StateTracker, optimizers: OptimizerState | None) -> dict[str, Tensor]:
-    return tracker.list_initial_tensors() | (optimizers.list_initial_tensors() if optimizers else {})
+    return tracker.tensors.list_initial() | (optimizers.list_initial_tensors() if optimizers else {})
 
 
 def _list_sources(entries: Iterable[Encoded]) -> dict[str, Tensor]:

@@ -138,9 +138,6 @@ class Encoder:
         get_anchors: Returns the tensors of the graph whose views are encoded as references.
         abridge: Whether to shorten long containers.
         live: Newer objects that the other process has too, by name. Their contents are encoded if they have any.
-
-    Attributes:
-        is_omitted: Returns whether an object is encoded as a `Placeholder` instead of being refused.
     """
 
     def __init__(
@@ -156,8 +153,7 @@ class Encoder:
         self._graph = graph
         self._read = read
         self._get_anchors = get_anchors
-        self._abridge = abridge
-        self.is_omitted: Callable[[Any], bool] | None = None
+        self.abridge = abridge
         self._labels: dict[int, tuple[str, object]] = {}
         """The label of each new object. The reference keeps its ID from being used again."""
         self._columns: dict[str, ColumnEncoder] = {}
@@ -167,13 +163,17 @@ class Encoder:
         """Return the IDs of the instances of a class that were encoded with their contents."""
         return {key for key, (_, value) in self._labels.items() if issubclass(type(value), cls)}
 
-    def encode(self, name: str, value: Any, owner: str | None = None) -> Encoded:
+    def encode(
+        self, name: str, value: Any, owner: str | None = None, is_omitted: Callable[[Any], bool] | None = None
+    ) -> Encoded:
         """Encode a value. The members of the object at the path `owner` are copied, not named, apart from tensors.
+
+        `is_omitted` returns whether an object is encoded as a `Placeholder` instead of being refused.
 
         Raises:
             EncodingError: A part of the value cannot be copied.
         """
-        self._owner = owner
+        self._owner, self._is_omitted = owner, is_omitted
         self._name = name
         self._first_label = len(self._labels)
         self._result = Encoded()
@@ -222,7 +222,7 @@ class Encoder:
         name = self._live.get(id(value))
         if name is not None and kind not in _COPIED_KINDS:
             return ["live", name]
-        if kind in _OMITTED_KINDS and self.is_omitted is not None and self.is_omitted(value):
+        if kind in _OMITTED_KINDS and self._is_omitted is not None and self._is_omitted(value):
             return self._encode_output(value)
         self._labels[id(value)] = (f"{self._name}#{len(self._labels) - self._first_label}", value)
         return [*(["new"] if name is None else ["into", name]), *self._encode_new(value, kind)]
@@ -256,7 +256,7 @@ class Encoder:
             items = self._encode_items(self._read(value), is_set=isinstance(value, set))
             return ["container", _name_class(type(value)), option, items]
         if holders.is_copyable(value):
-            if self._abridge and holders.is_large(value):
+            if self.abridge and holders.is_large(value):
                 self._result.is_abridged = True
                 return ["holder", type(value).__name__]
             return ["holder", type(value).__name__, self._encode(holders.read(value))]
@@ -337,7 +337,7 @@ class Encoder:
 
     def _encode_list(self, items: list[Any], *, are_keys: bool = False) -> list[Any]:
         is_flat = SCALAR_TYPES.issuperset(map(type, items))
-        if self._abridge and len(items) > (_MAX_SCALARS if is_flat else _MAX_ITEMS):
+        if self.abridge and len(items) > (_MAX_SCALARS if is_flat else _MAX_ITEMS):
             self._result.is_abridged = True
             if is_flat and not are_keys:  # Version 2 of the format does not depend on which items are shared.
                 return [xxhash.xxh3_64_hexdigest(marshal.dumps(items, 2))]

@@ -118,6 +118,7 @@ class ObjectGraph:
         data: The paths of the containers that are too large to be entered.
         unentered: The objects of libraries that have a path, but are too many to be entered.
         library_paths: The paths of the objects that are attributes of a library's object.
+        excluded_ids: The IDs of the objects that are restored by other means, or are ignored.
     """
 
     def __init__(self, excluded: Mapping[str, object], ignored: Mapping[str, Collection[str]]) -> None:
@@ -138,6 +139,7 @@ class ObjectGraph:
         for path, value in excluded.items():
             if type(value) not in SCALAR_TYPES and id(value) not in self.paths:
                 self._name(path, value)
+        self.excluded_ids = set(self.paths)
 
     def add(self, roots: Mapping[str, object]) -> None:
         """Walk from each root in turn. A root is entered whichever library it belongs to."""
@@ -207,6 +209,15 @@ class ObjectGraph:
         value = self.objects.pop(path)
         del self.paths[id(value)]
         self.by_kind[classify(value)].pop(path, None)
+
+    def find_variable(self, key: str) -> tuple[Scope, str]:
+        """Return the scope and the name of the variable with the key `SCOPE=NAME`."""
+        path, _, name = key.rpartition("=")
+        return self.scopes[path], name
+
+    def find_owner(self, scope: Scope) -> Any:
+        """Return the object or the class that has some variables."""
+        return self.objects.get(scope.path.partition(":")[0], scope.owner)
 
     def list_modules(self) -> dict[str, nn.Module]:
         """Return the modules that were entered."""

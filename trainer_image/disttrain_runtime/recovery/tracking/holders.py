@@ -14,11 +14,10 @@ import queue
 import sys
 import threading
 import traceback
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Iterator
 from contextlib import suppress
 from types import FrameType
 from typing import Any
-from weakref import WeakSet
 
 import xxhash
 
@@ -47,7 +46,7 @@ def is_consumed(value: object) -> bool:
 def is_copyable(value: object) -> bool:
     """Return whether `create` can build a copy of an object."""
     if is_queue(value):
-        return not _is_shared(value)
+        return not is_shared(value)
     if _is_plain_c_type(type(value)):  # Shared memory has an attribute, and other processes would not see a copy.
         return not vars(value) and _name_c_type(type(value)) is not None
     return type(value) in _BUFFERS and not getattr(value, "closed", False)
@@ -100,7 +99,7 @@ def _query(connection: Any, statement: str) -> Any:
     return cursor.execute(statement).fetchall()[0]
 
 
-def _is_shared(value: object) -> bool:
+def is_shared(value: object) -> bool:
     """Return whether another thread may put items into a queue or take them."""
     if any(thread.name.startswith("ThreadPoolExecutor") for thread in threading.enumerate()):
         return True  # An idle worker does not show what it will be given.
@@ -175,7 +174,7 @@ def write(value: Any, contents: Any) -> None:
         return
     data, detail = contents
     if type(value) in _QUEUES:
-        if _is_shared(value):
+        if is_shared(value):
             raise ValueError("another thread uses the queue")
         value.queue.clear()
         value.queue.extend(data)
@@ -234,7 +233,7 @@ def _find_c_type(name: str, length: int | None) -> Any:
     return cls * length
 
 
-def _summarize(value: Any) -> object:
+def summarize(value: Any) -> object:
     """Return something that changes with the contents."""
     if type(value) in _QUEUES:
         return list(map(id, value.queue)), value.unfinished_tasks
@@ -249,50 +248,3 @@ def _summarize(value: Any) -> object:
     with suppress(sys.modules["sqlite3"].Error):
         return value.total_changes, _query(value, "pragma schema_version")
     return None
-
-
-class HolderWatcher:
-    """Finds the holders of the set-up whose contents have changed.
-
-    Args:
-        resources: The resources that the set-up has created, by their paths.
-        is_in_library: Whether a path leads through a library's object, whose queues belong to its threads.
-    """
-
-    def __init__(self, resources: Mapping[str, Any], is_in_library: Callable[[str], bool]) -> None:
-        self._values = {
-            path: value
-            for path, value in resources.items()
-            if holds_data(value) and not (type(value) in _QUEUES and is_in_library(path))
-        }
-        self._initial = {path: _summarize(value) for path, value in self._values.items()}
-        self._own_queues: WeakSet[Any] = WeakSet()
-
-    def __contains__(self, path: str) -> bool:
-        return path in self._values
-
-    def is_queue_of_thread(self, value: object) -> bool:
-        """Return whether a variable holds a queue that another thread may have used whenever this was asked."""
-        if not is_queue(value):
-            return False
-        if not _is_shared(value):
-            self._own_queues.add(value)
-        return value not in self._own_queues
-
-    def mark_changed(self, path: str) -> None:
-        """Count a holder as changed from now on, because it has been loaded."""
-        self._initial.pop(path, None)
-
-    def list_changed(self) -> list[str]:
-        """Return the holders that `find_changes` has ever found to have changed."""
-        return [path for path in self._values if path not in self._initial]
-
-    def find_changes(self, *, is_deep: bool) -> None:
-        """Compare the contents with the initial ones, and the large ones only with `is_deep`."""
-        for path, value in list(self._values.items()):
-            if type(value) in _QUEUES and _is_shared(value):
-                del self._values[path]
-                continue
-            is_read = path in self._initial and (is_deep or not is_large(value))
-            if is_read and _summarize(value) != self._initial[path]:
-                self.mark_changed(path)

@@ -75,9 +75,14 @@ class Placeholder:
     path: str | None = None
 
 
+def has_contents(value: Any) -> bool:
+    """Return whether an object of the kind `RESOURCE` has data that another process would lack."""
+    return holders.holds_data(value) or is_view_of_data(value)
+
+
 def is_resource(value: Any) -> bool:
     """Return whether an object belongs to its process, and has no data that another process would lack."""
-    if holders.holds_data(value) or is_view_of_data(value):
+    if has_contents(value):
         return False
     return is_output(value) or (classify(value) is Kind.RESOURCE and not is_buffer(type(value)))
 

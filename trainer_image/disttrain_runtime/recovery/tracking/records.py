@@ -33,7 +33,8 @@ from disttrain_runtime.recovery.rank_state import from_bytes
 from disttrain_runtime.recovery.snapshots.state_file import StateFile, build_state_file
 from disttrain_runtime.recovery.tracking.carried import CarriedState, Export, checksum_entries, infer_kind
 from disttrain_runtime.recovery.tracking.optimizers import OptimizerState
-from disttrain_runtime.recovery.tracking.tracker import LOST_SET_UP, StateRoots
+from disttrain_runtime.recovery.tracking.roots import StateRoots
+from disttrain_runtime.recovery.tracking.untracked import LOST_SET_UP
 from disttrain_runtime.serialization.digests import (
     DEVICE_DIGEST_VERSION,
     digest_state,
