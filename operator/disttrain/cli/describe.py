@@ -405,8 +405,7 @@ def _print_last_failure(
     from disttrain.cli.render import formatting
     from disttrain_operator.manifests.meta import parse_time
 
-    last = job.status.recovery.last if job.status.recovery is not None else None
-    if last is None:
+    if (last := formatting.find_last_failure(job)) is None:
         return
     _print_title(console, "Last failure")
     rank = f"rank {last.rank} in " if last.rank is not None else ""
@@ -431,8 +430,8 @@ def _print_last_failure(
     if has_shown(traceback) or traceback in cause:
         traceback = ""
     lines = traceback.splitlines()
-    # The traceback of a hang contains only frames.
-    if cause not in traceback:
+    # The traceback of a hang contains only frames. A cause has the lines of a long error joined, and perhaps cut.
+    if " ".join(cause.removesuffix(" ...").split()) not in " ".join(traceback.split()):
         lines += cause.splitlines()
     if lines := _abbreviate_frames("\n".join(lines), printed).splitlines():
         console.print(Text("\n".join(f"  │ {line}" for line in lines), style="dim"), soft_wrap=True)

@@ -93,13 +93,18 @@ def format_workers(job: Job) -> str:
     return (counts.summary if counts is not None else None) or f"0/{job.workers}"
 
 
+def find_last_failure(job: Job) -> RecoveryEvent | None:
+    """Return the job's last failure. In a local run, it may be one from before a stop."""
+    recovery = job.status.recovery
+    return (recovery.last or next(reversed(recovery.history or ()), None)) if recovery is not None else None
+
+
 def format_recoveries(job: Job) -> str:
     """Format the recovery count, as in `0` or `1 (last: CodeError on rank 1, 2.1 s, 4 steps lost)`."""
     recovery = job.status.recovery
     if recovery is None or not recovery.count:
         return "0"
-    last = recovery.last
-    if last is None:
+    if (last := find_last_failure(job)) is None:
         return str(recovery.count)
     where = f" on rank {last.rank}" if last.rank is not None else f" of {last.pod}" if last.pod else ""
     took = f", {last.recover_seconds:.1f} s" if last.recover_seconds is not None else ""

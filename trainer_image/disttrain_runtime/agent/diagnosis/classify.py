@@ -94,10 +94,19 @@ def classify_exit(rank_exit: RankExit) -> Failure | None:
         return None
     if trace is not None and _was_stopped_while_exiting(rank_exit, trace):
         rank_exit = replace(rank_exit, status=FAILED)
-    failure = explain_failure(_infer_failure(rank_exit, trace))
+    failure = _add_details(explain_failure(_infer_failure(rank_exit, trace)), trace)
     if first is not None:  # The agent knows only the first rank of the pod.
         failure = replace(failure, message=f"torchrun's rank {first.rank}: {failure.message}")
     return _with_step(rank_exit, failure)
+
+
+def _add_details(failure: Failure, trace: ParsedTraceback | None) -> Failure:
+    """Complete an error of several lines. The message of any other class than CODE already says what matters."""
+    if trace is None or not trace.details or failure.traceback != trace.text:
+        return failure
+    if failure.failure_class is FailureClass.CODE:
+        failure = replace(failure, message=failure.message.replace(trace.message, trace.summary, 1))
+    return replace(failure, traceback=f"{trace.text}\n{trace.details}")
 
 
 def _was_stopped_while_exiting(rank_exit: RankExit, trace: ParsedTraceback) -> bool:
@@ -138,7 +147,7 @@ def _build_hidden_failure(rank_exit: RankExit) -> Failure:
         return _build_oom_failure(rank_exit, FAILED, "")
     trace = find_last_traceback(strip_progress_bars(rank_exit.stderr))
     if find_abort(rank_exit.stderr) if was_killed else trace:
-        return explain_failure(_infer_failure(replace(rank_exit, status=FAILED), trace))
+        return _add_details(explain_failure(_infer_failure(replace(rank_exit, status=FAILED), trace)), trace)
     kind, event = (FailureClass.SIGNAL, "was killed") if was_killed else (FailureClass.CODE, "failed")
     return _build_failure(rank_exit, FAILED, kind, f"the training process {event}, although its shell exited with 0")
 

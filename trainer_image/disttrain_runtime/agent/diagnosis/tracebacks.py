@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from dataclasses import dataclass, replace
-from itertools import pairwise
+from itertools import pairwise, takewhile
 
 from disttrain_runtime.system.exception_chain import HEADER, flatten_groups, is_link, shorten_message
 
@@ -20,6 +20,13 @@ _NCCL_DETAILS = re.compile(r"(?:\nnccl[A-Z]\w+: .*)?(?:\nLast error:\n.*|\nNCCL 
 _CHECKPOINT_ERROR = "CheckpointException ranks:"
 """torch's distributed checkpoint follows this line with the tracebacks of the ranks that have failed."""
 _FATAL = "Fatal Python error: "
+_OTHER_OUTPUT = re.compile(
+    r"\[[IWE]\d|[IWE]\d{4} |.*\w+Warning: |Exception ignored |terminate called |Fatal Python error: |wandb: "
+    r"|\d{4}-\d\d-\d\d|\[?(DEBUG|INFO|WARNING|ERROR)\b|.*\d+%\||.*: line \d+: |disttrain|\+-{16}"
+)
+"""The lines of loggers, progress bars, shells and the interpreter's exit. Nothing else marks the end of a message."""
+_MAX_DETAIL_LINES = 40
+_MAX_SUMMARY_CHARS = 400
 _SYNTAX_ERROR = re.compile(r"^(SyntaxError|IndentationError|TabError): ")
 
 
@@ -31,6 +38,16 @@ class ParsedTraceback:
     message: str
     chain: str = ""
     """The text together with the text of the causes, contexts and group members."""
+    details: str = ""
+    """The further lines of the message, which `text` lacks. They take no part in classifying the error."""
+
+    @property
+    def summary(self) -> str:
+        """The whole message on one line. It ends with " ..." if it is cut."""
+        details = " ".join(self.details.split())
+        if len(details) > _MAX_SUMMARY_CHARS:
+            details = f"{details[:_MAX_SUMMARY_CHARS]} ..."
+        return f"{self.message} {details}".rstrip()
 
     @property
     def full_message(self) -> str:
@@ -54,14 +71,28 @@ def find_last_traceback(stderr: str) -> ParsedTraceback | None:
 def parse_tracebacks(stderr: str) -> list[ParsedTraceback]:
     """Return all complete tracebacks, in order."""
     lines = _split_lines(stderr)
+    prefixes = [match[0].rstrip() if (match := _RANK_PREFIX.match(line)) else "" for line in stderr.splitlines()]
     starts = [i for i, line in enumerate(lines) if line == HEADER]
     traces = []
     chain_start = 0
     for start, limit in pairwise([*starts, len(lines)]):
         chain_start = _find_chain_start(lines, start, chain_start)
         if (trace := _parse_traceback(lines[start:limit])) is not None:
-            traces.append(replace(trace, chain="\n".join(lines[chain_start:limit])))
+            end = start + trace.text.count("\n") + 1
+            same_writer = takewhile(lambda i: prefixes[i] == prefixes[i - 1], range(end, limit))
+            # A program that has only logged an exception goes on to print other things.
+            is_uncaught = bool(prefixes[start]) or ", in <module>" in trace.text
+            details = _join_details([lines[i] for i in same_writer]) if is_uncaught else ""
+            traces.append(replace(trace, chain="\n".join(lines[chain_start:limit]), details=details))
     return traces
+
+
+def _join_details(following: list[str]) -> str:
+    """Return those of the lines after an exception's first one that belong to its message."""
+    lines = list(takewhile(lambda line: not (is_link(line) or _OTHER_OUTPUT.match(line)), following))
+    if len(lines) > _MAX_DETAIL_LINES:
+        lines = [*lines[: _MAX_DETAIL_LINES // 2], "...", *lines[-_MAX_DETAIL_LINES // 2 :]]
+    return shorten_message("\n".join(lines).rstrip())
 
 
 def _find_chain_start(lines: list[str], header: int, previous_start: int) -> int:

@@ -48,6 +48,30 @@ def test_exception_gives_message_and_traceback() -> None:
     assert failure.traceback.startswith("Traceback") and failure.traceback.endswith("no such thing")
 
 
+WRONG_SHAPE = "RuntimeError: Error(s) in loading state_dict for Net:\n\tsize mismatch for weight\n\tand for bias"
+
+
+@pytest.mark.parametrize("prefix", ["", "[rank3]: "])
+@pytest.mark.parametrize("after", ["", "\n[W109 21:00:00.1 ProcessGroupNCCL.cpp:1538] the group was not destroyed\n"])
+@pytest.mark.parametrize(
+    ("error", "message"),
+    [
+        (WRONG_SHAPE, " ".join(WRONG_SHAPE.split())),
+        ("ValueError: first\n\nsecond", "ValueError: first second"),
+        ("ValueError: first\n" + "x" * 500, f"ValueError: first {'x' * 400} ..."),
+    ],
+    ids=["wrong-shape", "blank-line", "long"],
+)
+def test_error_of_several_lines_is_kept(error: str, message: str, prefix: str, after: str) -> None:
+    lines = TRACEBACK.replace("ValueError: no such thing", error).splitlines(keepends=True)
+    failure = classify(1, "".join(prefix + line for line in lines) + after)
+    assert failure and failure.message == message and failure.traceback.endswith(error)
+
+
+def test_output_after_a_logged_error_is_not_its_message() -> None:
+    assert summarize(1, TRACEBACK.replace("<module>", "upload") + "epoch 4\n")[2] == "ValueError: no such thing"
+
+
 def test_resource_tracker_warning_is_not_last_line() -> None:
     warning = "resource_tracker.py:254: UserWarning: resource_tracker: There appear to be 1 leaked\n  warnings.warn(\n"
     assert summarize(1, f"no data\n{warning}") == summarize(1, "no data\n")
