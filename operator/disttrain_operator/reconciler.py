@@ -465,7 +465,7 @@ class Reconciler:
             await self._refresh_job(job)
             return None
         except Rejected as error:  # For example by an admission policy. Only an event can report that.
-            await self.recorder.record_warning(job, "StatusRefused", str(error), now)
+            await self.recorder.record_warning(job, "ActionRefused", str(error), now)
             raise
         if (stored := self.cache.job(self.cache.update_job(written))) is not None:
             self.node_records.add_job(stored.job, now)  # The job may be deleted before its next reconcile.
@@ -530,7 +530,7 @@ class Reconciler:
         for action in actions:
             if isinstance(action, ExpandClaim) and all(f.action != action for f in failed):
                 message = f"claim {action.name} is too small, and is being expanded to {action.size_bytes >> 20}Mi"
-                await self.recorder.record_warning(job, "ClaimExpanding", message, now)
+                await self.recorder.record_once(job, Event("ClaimExpanding", message), now)
         await self._report_errors(job, children, [f for f in failed if not isinstance(f.action, CreatePod)], now)
         # No watch event may follow for a pod that turned out to be gone already.
         removed_pod = any(isinstance(a, DeletePod) and self.cache.key_of_pod(a.uid) is None for a in actions)

@@ -214,8 +214,6 @@ class Report:
     """Set while a rank of the pod waits for its data for much of its steps."""
     launch: LaunchState | None = None
     """None for a task, and for a command without instrumentation."""
-    fork_server_error: str | None = None
-    """Why this pod cannot fork ranks at the moment, which makes its restarts slow."""
     device_fault: str | None = None
     """Set if the driver says that one of the pod's GPUs is faulty, and the ranks have made no step since then."""
     preparation: Preparation | None = None

@@ -225,7 +225,7 @@ class RemoteCopy:
     url: str
     digest: str = ""
     reason: str = ""
-    """Empty if the copy was verified. Otherwise RemoteDenied, RemoteUnreachable, RemoteFenced, MirrorDied, etc."""
+    """Empty if the copy was verified. Otherwise RemoteDenied, RemoteUnreachable, RemoteFenced, RemoteFailed, etc."""
     message: str = ""
 
 

@@ -110,7 +110,6 @@ def truncate_report(report: Report) -> Report:
 
 
 def _truncate_agent_errors(report: Report) -> Report:
-    error = report.fork_server_error
     if (attached := report.instrumentation) is not None:
         attached = replace(
             attached,
@@ -131,8 +130,7 @@ def _truncate_agent_errors(report: Report) -> Report:
         results = preflight.results[:MAX_ROUNDS]
         results = tuple(replace(r, message=r.message[:MAX_FINDING], model=r.model[:MAX_METRIC_NAME]) for r in results)
         report = replace(report, preflight=replace(preflight, check=preflight.check[:MAX_DIGEST], results=results))
-    report = replace(report, device_fault=report.device_fault and report.device_fault[:MAX_AGENT_ERROR])
-    return replace(report, fork_server_error=error and error[:MAX_AGENT_ERROR])
+    return replace(report, device_fault=report.device_fault and report.device_fault[:MAX_AGENT_ERROR])
 
 
 def _truncate_recovery(recovery: RecoveryReport | None, findings: int) -> RecoveryReport | None:

@@ -16,6 +16,7 @@ from disttrain.local.adapt import LocalJob
 from disttrain.local.api_server import LocalApiServer
 from disttrain.local.directory import OutputDirectory, get_volumes_path
 from disttrain.local.environment import LOOPBACK, WorkerEnvironment, assign_gpus, count_shared_gpus
+from disttrain.local.history import add_history
 from disttrain.local.interpreter import link_packages, select_interpreter
 from disttrain.local.kubelet import Kubelet, PodLauncher
 from disttrain.local.mount_paths import create_link
@@ -62,7 +63,7 @@ def run_job(job: LocalJob, output_dir: Path, listener: RunListener, timeout: flo
     Raises:
         BadInput: The job cannot run on this machine, or the output directory is unusable.
     """
-    manifest = with_defaults(job.manifest)
+    manifest = add_history(with_defaults(job.manifest), output_dir)
     with ExitStack() as stack:
         directory = stack.enter_context(closing(OutputDirectory(output_dir)))
         directory.write_volumes(job.files)

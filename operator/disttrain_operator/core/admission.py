@@ -41,7 +41,7 @@ def find_rejection(observed: ObservedJob) -> Rejection | None:
     modes = claim.access_modes if claim is not None and claim.access_modes else requested.access_modes
     if set(modes) == {"ReadWriteOncePod"} and (pods := job.spec.workers + job.spec.standby) > 1:
         message = f"{name} is ReadWriteOncePod, but {pods} pods must mount it. Use ReadWriteMany or ReadWriteOnce"
-        return Rejection("ClaimSinglePod", message, retryable=claim is not None)
+        return Rejection("ClaimUnusable", message, retryable=claim is not None)
     if claim is None:
         if requested.size is not None:
             return None  # The operator creates it.
@@ -53,7 +53,7 @@ def find_rejection(observed: ObservedJob) -> Rejection | None:
     if claim.access_modes and not _WRITABLE_MODES & set(claim.access_modes):
         listed = ", ".join(claim.access_modes)
         message = f"{name} is read-only ({listed}). Checkpoints need a writable claim such as ReadWriteMany"
-        return Rejection("ClaimReadOnly", message, retryable=True)
+        return Rejection("ClaimUnusable", message, retryable=True)
     return None
 
 

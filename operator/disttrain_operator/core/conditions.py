@@ -18,7 +18,7 @@ WAITING_FOR_FIX = "WaitingForFix"
 """The reason of Running, and the state, while a job that would have failed waits for an update."""
 UPDATING = "Updating"
 """The reason of Running, and the state, from an update until the ranks have started again."""
-_PROBLEM_REASONS = frozenset({"ForkServerUnavailable", "MayHaveStartedOver"})
+_PROBLEM_REASONS = frozenset({"MayHaveStartedOver"})
 """These reasons are problems although their condition is not False."""
 _ORDINARY_WAITS = frozenset(
     {"Queued", "WaitingForWorkers", "WaitingForVolume", "Preparing", "Stopped", "Suspended", "Finished"}

@@ -41,13 +41,16 @@ class Recorder:
 
     async def record_warning(self, job: Job, reason: str, message: str, now: datetime) -> None:
         """Record a warning that has no condition, unless this process has already recorded it for the job."""
-        event = Event(reason, message, warning=True)
+        await self.record_once(job, Event(reason, message, warning=True), now)
+
+    async def record_once(self, job: Job, event: Event, now: datetime) -> None:
+        """Record an event that no status write has caused, unless this process has already recorded it for the job."""
         if (job.uid, event) in self._recorded:
             return
         self._recorded[job.uid, event] = None
         while len(self._recorded) > MAX_ENTRIES:
             self._recorded.popitem(last=False)
-        logger.warning("%s: %s", reason, message)
+        logger.log(logging.WARNING if event.warning else logging.INFO, "%s: %s", event.reason, event.message)
         await self._post(job, event, f"generation {job.generation}", now)
 
     def _may_post(self, uid: str, now: datetime) -> bool:

@@ -42,6 +42,6 @@ async def test_read_only_claim(harness: OperatorHarness) -> None:
     await harness.submit("reads", checkpoint={"volume": {"claimName": "frozen"}})
 
     async def is_refused() -> bool:
-        return (await harness.driver.job("reads")).get("status", {}).get("state") == "ClaimReadOnly"
+        return (await harness.driver.job("reads")).get("status", {}).get("state") == "ClaimUnusable"
 
     await harness.driver.until(is_refused)

@@ -147,7 +147,7 @@ async def test_restored_job_replaces_restored_pods(harness: OperatorHarness, has
     if has_status:
         await harness.condition("mnist", "Admitted", "False")
         await driver.api.replace(JOBS, await driver.job("mnist") | {"status": job["status"]}, "status")
-    assert (await harness.condition("mnist", "Admitted", "False"))["reason"] == "RestoringVolumes"
+    assert (await harness.condition("mnist", "Admitted", "False"))["reason"] == "WaitingForOldPods"
 
     pod = await driver.api.get(PODS, "team", "mnist-1")
     pod["status"]["initContainerStatuses"] = [{"name": "restore-wait", "state": {"terminated": {"exitCode": 0}}}]

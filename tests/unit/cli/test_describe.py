@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from pathlib import Path
 from typing import Any
 
@@ -117,12 +116,6 @@ def test_standbys_and_group_ranks(api: FakeApi, cli: Cli) -> None:
     output = " ".join(cli("describe", "mnist").out.split())
     assert "1 of 1 standby ready" in output
     assert "1 mnist-1 standby" in output and "3 mnist-3 1 Running" in output
-
-
-def test_fork_server_warning_is_shown(api: FakeApi, cli: Cli) -> None:
-    api.put(JOBS, job())
-    api.status("mnist", conditions=[condition("WorkersReady", "True", "ForkServerUnavailable", "pod mnist-1")])
-    assert re.search(r"^WorkersReady +True +ForkServerUnavailable .*pod mnist-1", cli("describe", "mnist").out, re.M)
 
 
 def test_hang_shows_stack_and_cause(recovered: FakeApi, cli: Cli) -> None:

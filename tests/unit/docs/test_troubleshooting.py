@@ -12,7 +12,7 @@ from pathlib import Path
 
 from disttrain_contract.failures import FailureClass
 from disttrain_contract.messages import LOST_OUTPUT_REASONS, RESULT_NOT_STORED
-from disttrain_operator.core.conditions import UPDATING, WAITING_FOR_FIX, ConditionType, WarningType
+from disttrain_operator.core.conditions import UPDATING, ConditionType, WarningType
 from support.documentation import DOCS, ROOT
 
 OPERATOR = ROOT / "operator" / "disttrain_operator"
@@ -43,6 +43,9 @@ NOT_REASONS = {
     "BeginAgain", "Continue", "Refuse", "TakeSettings",
     # Words in the status of claims and pods.
     "Bound", "Mi", "StorageClass", "ContainerCannotRun", "OOMKilled", "StartError",
+    # The kubelet's rarer reasons, which Kubernetes documents, and a reason that only earlier releases have written.
+    "CrashLoopBackOff", "CreateContainerError", "ErrImageNeverPull", "FailedAttachVolume", "FailedCreatePodSandBox",
+    "ImageInspectError", "InvalidImageName", "RegistryUnavailable", "SignatureValidationFailed", "NoProgress",
     # Reasons in the status of Kueue's Workloads.
     "Recovered", "Started", "WaitForRecovery", "WorkloadSliceReplaced",
     # Exported classes.
@@ -51,10 +54,8 @@ NOT_REASONS = {
     "ConnectTimeoutError", "ConnectionClosedError", "CredentialRetrievalError", "EndpointConnectionError",
     "FSTimeoutError", "NoCredentialsError", "PartialCredentialsError", "ReadTimeoutError", "TokenRetrievalError",
 }  # fmt: skip
-KUBELET_REASONS = {
-    "CreateContainerConfigError", "ErrImageNeverPull", "ErrImagePull", "ImagePullBackOff", "InvalidImageName",
-}  # fmt: skip
-"""Reasons that the operator passes on without naming them."""
+KUBELET_REASONS = {"CreateContainerConfigError", "ErrImagePull", "ImagePullBackOff"}
+"""The common ones of the reasons that the operator only passes on."""
 
 
 def find_names(path: Path) -> set[str]:
@@ -64,7 +65,7 @@ def find_names(path: Path) -> set[str]:
 
 def test_page_lists_exactly_the_reasons_in_the_source() -> None:
     reasons = (set().union(*map(find_names, SOURCES)) - NOT_REASONS) | set(FailureClass) | KUBELET_REASONS
-    reasons |= {*LOST_OUTPUT_REASONS, RESULT_NOT_STORED, UPDATING, WAITING_FOR_FIX}
+    reasons |= {*LOST_OUTPUT_REASONS, RESULT_NOT_STORED, UPDATING}
     first_cells = re.findall(r"^\| (`.*?) \|", (DOCS / "troubleshooting.md").read_text(), re.MULTILINE)
     documented = {name for cell in first_cells for name in re.findall(r"`(\w+)`", cell)}
     missing, obsolete = sorted(reasons - documented), sorted(documented - reasons)

@@ -204,9 +204,7 @@ class App:
         seconds = self._watchdog.transfer_seconds + self._starter.evictor.seconds + self._volume.hung_seconds
         report = replace(report, transfer_seconds=int(seconds), is_volume_hanging=self._volume.is_hanging)
         report = replace(report, has_snapshot=self._snapshot_memory.has_snapshot, launch=self._command.state)
-        report = replace(
-            report, is_importing=self._starter.is_importing, fork_server_error=self._starter.fork_server_error
-        )
+        report = replace(report, is_importing=self._starter.is_importing)
         report = replace(report, snapshot_port=self._transfers.port, transfer=self._transfers.result)
         report = replace(report, preflight=self._preflight.report, previous_step=self._previous_step)
         report = replace(report, stored_step=self._starter.evictor.stored_step, device_fault=self._gpu_health.fault)

@@ -110,7 +110,7 @@ export class FailureList {
       ["Response", RESPONSES[failure.response] ?? failure.response],
       ["Verdict", VERDICTS[failure.verdict] ?? failure.verdict],
       ["Exit code", failure.exitCode],
-      ["Start", failure.incarnation],
+      ["Start", failure.incarnation || "Before the last stop"],
       ["Detected after", failure.detectSeconds != null ? formatDuration(failure.detectSeconds) : null],
       ["Resumed at step", failure.restoredStep != null ? formatInteger(failure.restoredStep) : null],
     ].filter(([, value]) => value != null);

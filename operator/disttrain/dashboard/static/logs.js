@@ -84,7 +84,7 @@ export class LogPanel {
 
   showFailure(failure) {
     this.#search.value = "";
-    this.#choose(String(failure.incarnation), `rank-${failure.logRank}`);
+    this.#choose(failure.incarnation ? String(failure.incarnation) : EARLIER, `rank-${failure.logRank}`);
     this.element.scrollIntoView({ behavior: "smooth" });
   }
 

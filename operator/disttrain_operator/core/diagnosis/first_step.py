@@ -32,14 +32,15 @@ def next_warning(observed: ObservedJob, status: Status, now: datetime) -> dateti
 
 
 def _find_deadline(observed: ObservedJob, status: Status, now: datetime) -> datetime | None:
-    if status.finished or not program.reports_steps(observed.job.spec, status) or _has_trained(observed, status):
+    if status.finished or not program.reports_steps(observed.job.spec, status) or has_trained(observed, status):
         return None
     if not progress.has_all_reports(observed) or not all(map(group.is_ready, group.member_pods(observed).values())):
         return None  # The ranks may be training unobserved.
     return attempt.find_deadline(observed, status, _compute_limit(observed, status), now)
 
 
-def _has_trained(observed: ObservedJob, status: Status) -> bool:
+def has_trained(observed: ObservedJob, status: Status) -> bool:
+    """Return whether the ranks of the current incarnation have made a step."""
     restore = progress.find_restore(observed)
     reported = progress.find_progress(observed)
     if restore is None:

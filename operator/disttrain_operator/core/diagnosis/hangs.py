@@ -16,6 +16,7 @@ from disttrain_operator.core.diagnosis import evidence
 from disttrain_operator.core.diagnosis.evidence import Diagnosis, Indication, select_cause
 from disttrain_operator.core.diagnosis.failure import MemberFailure
 from disttrain_operator.core.model import ObservedJob, Pod, Symptom
+from disttrain_operator.core.wording import format_count
 from disttrain_operator.core.workers import group
 from disttrain_operator.core.workers.members import list_current_reports
 
@@ -71,7 +72,7 @@ class GroupStall:
 def _describe_cut_link(diagnosis: Diagnosis, stall: Stall) -> str:
     source, target = diagnosis.links[0]
     pairs = {frozenset(pod.uid for pod in link) for link in diagnosis.links}
-    others = f", and {len(pairs) - 1} more pairs of pods are cut off too" if len(pairs) > 1 else ""
+    others = f", and between {format_count(len(pairs) - 1, 'more pair')} of pods" if len(pairs) > 1 else ""
     return (
         f"the network drops the packets from pod {source.describe()} to pod {target.describe()}{others}; no step for "
         f"{stall.seconds:.0f} s after step {stall.step}"

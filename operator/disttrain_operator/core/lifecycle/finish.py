@@ -16,8 +16,13 @@ from disttrain_operator.core import timing
 from disttrain_operator.core.actions import Action, DeleteJob, DeletePod, Plan, StopPod
 from disttrain_operator.core.conditions import ConditionType, WarningType, find, is_true
 from disttrain_operator.core.lifecycle import result
-from disttrain_operator.core.model import CleanPodPolicy, Job, ObservedJob, Pod, Spec, Status
-from disttrain_operator.core.reporting.status import has_non_finite_weights, has_started_over, set_job_condition
+from disttrain_operator.core.model import CleanPodPolicy, Job, ObservedJob, Pod, Recovery, Spec, Status
+from disttrain_operator.core.reporting.status import (
+    describe_recoveries,
+    has_non_finite_weights,
+    has_started_over,
+    set_job_condition,
+)
 from disttrain_operator.core.warnings import clear_warnings
 from disttrain_operator.core.wording import format_count
 from disttrain_operator.core.workers import group, program, progress
@@ -55,7 +60,9 @@ def conclude(observed: ObservedJob, status: Status, now: datetime) -> Plan:
     workers = {1: "the worker", 2: "both workers"}.get(count, f"all {count} workers")
     step = f" at step {last.step}" if last is not None else ""
     reason = "WorkersFinished"
-    message = f"{workers} finished{step} after {_describe_restarts(observed.job.spec, status)}"
+    message = f"{workers} finished{step}{describe_recoveries(observed.job.spec, status)}"
+    if has_started_over(status):
+        message += "; the program started over from step 0 when it was last started"
     if last is not None and status.inherited_path is not None and last.step == status.inherited_step:
         reason = "NothingToTrain"
         message = _describe_nothing_to_train(observed, status)
@@ -68,16 +75,6 @@ def conclude(observed: ObservedJob, status: Status, now: datetime) -> Plan:
         message += f"; the result may differ from that of an undisturbed run (see {ConditionType.RECOVERY_EXACT})"
     status = set_job_condition(observed, status, ConditionType.SUCCEEDED, True, reason, message, now)
     return _complete(observed, status, now, message)
-
-
-def _describe_restarts(spec: Spec, status: Status) -> str:
-    """Count the restarts, and call them recoveries only if the program is known to have resumed."""
-    last = status.last_recovery
-    restarts = format_count(status.recoveries, "restart")
-    if has_started_over(status):
-        return f"{restarts}; the program started over from step 0 when it was last started"
-    has_recovered = last is None or last.source is not None or program.is_managed(spec, status)
-    return format_count(status.recoveries, "recovery", "recoveries") if has_recovered else restarts
 
 
 def fail(observed: ObservedJob, status: Status, now: datetime, reason: str, message: str) -> Plan:
@@ -303,7 +300,7 @@ def was_suspended(status: Status) -> bool:
 
 def resume(observed: ObservedJob, status: Status, now: datetime) -> Plan:
     """Record a new incarnation with new pods and the default members. The budget is not charged."""
-    message = "resumed"
+    message = "the job continues with new pods"
     status = replace(status, preflight=None)
     if was_suspended(status):
         status = set_job_condition(observed, status, ConditionType.SUSPENDED, False, "Resumed", message, now)
@@ -329,19 +326,23 @@ def _describe_loss(spec: Spec, status: Status) -> str:
     """Return text such as " at step 41, 3 steps lost", or nothing if no step is known."""
     step = _get_last_step(status)
     lost = _count_lost_steps(spec, status)
-    last = status.last_recovery
-    is_lower_bound = last is not None and last.incarnation == status.last_started and last.step_is_lower_bound
+    is_lower_bound = (last := _find_open_failure(status)) is not None and last.step_is_lower_bound
     loss = f", {'at least ' if is_lower_bound else ''}{format_count(lost, 'step')} lost" if lost is not None else ""
     if status.is_uploaded is False:
         loss = ", and its last checkpoint may not have reached the bucket"
     return f" at step {step}{loss}" if step is not None else ""
 
 
-def _get_last_step(status: Status) -> int | None:
-    """Return the last finished step. A rank that failed in this incarnation may have been ahead of its last report."""
-    reported = status.progress
+def _find_open_failure(status: Status) -> Recovery | None:
+    """Return the last failure if no ranks have restored a state or made a step since. Its step is then the job's."""
     last = status.last_recovery
-    failed_step = last.step if last is not None and last.incarnation == status.last_started else None
+    return last if last is not None and last.restored_step is None and last.recover_seconds is None else None
+
+
+def _get_last_step(status: Status) -> int | None:
+    """Return the last finished step. A rank that has failed may have been ahead of its last report."""
+    reported = status.progress
+    failed_step = last.step if (last := _find_open_failure(status)) is not None else None
     if reported is None or failed_step is None:
         return reported.step if reported is not None else failed_step
     return max(reported.step, failed_step)

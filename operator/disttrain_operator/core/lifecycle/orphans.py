@@ -24,7 +24,7 @@ def remove_orphans(observed: ObservedJob, now: datetime) -> Plan | None:
             f"Velero has not finished restoring the volumes of pod {restoring[0]}. See velero restore describe, or "
             "delete the pod to start with the files that are there"
         )
-        return waiting.wait(observed, observed.job.status, "RestoringVolumes", message, now)
+        return waiting.wait(observed, observed.job.status, "WaitingForOldPods", message, now)
     message = f"deleting pod {min(pod.name for pod in orphans)}, which is from a backup or an earlier job of this name"
     deletions = tuple(DeletePod(p.name, p.uid, force=p.lost is not None) for p in orphans if not p.deleting or p.lost)
-    return replace(waiting.wait(observed, observed.job.status, "DeletingOldPods", message, now), actions=deletions)
+    return replace(waiting.wait(observed, observed.job.status, "WaitingForOldPods", message, now), actions=deletions)

@@ -47,9 +47,7 @@ _LIMITS = {
     **dict.fromkeys((*_PULL_REASONS, "ImageInspectError", "CreateContainerError", FAILED_MOUNT), OUTAGE_LIMIT),
     **dict.fromkeys((FAILED_ATTACH, FAILED_SANDBOX), NODE_LIMIT),
 }
-_REJECTIONS = frozenset(
-    {"InvalidSpec", "ClaimNotFound", "ClaimReadOnly", "ClaimSinglePod", "RuntimeNotFound", "RuntimeUnusable"}
-)
+_REJECTIONS = frozenset({"InvalidSpec", "ClaimNotFound", "ClaimUnusable", "RuntimeNotFound", "RuntimeUnusable"})
 
 
 def limit_wait(observed: ObservedJob, decision: Plan, now: datetime) -> Plan:
@@ -168,7 +166,7 @@ def _replace_pods(status: Status, pod: Pod, pods: Iterable[Pod], message: str, n
     message = f"{message}; the pod is replaced, on another node than {pod.node} if there is one"
     return Plan(
         status=replace(status, replacing=(*status.replacing, *uids), node_failures=failures),
-        events=(Event("PodReplaced", message, warning=True),),
+        events=(Event("PodsReplaced", message, warning=True),),
         requeue_at=now,
         reason=message,
     )

@@ -20,6 +20,9 @@ from disttrain_operator.core.workers import group, node_health, program, progres
 
 SCRIPT_STATE = "the state that the program loaded with its own code"
 UNKNOWN_START = "the step from which the unprotected training continued"
+_EFFECT = "the effect of "
+_GENERAL_CHANGES = ("the update of", "the edit of", "settings that have changed")
+"""Each of these explains the ones after it. `status.recovery.checks` has them all."""
 _MAY_HAVE_STARTED_OVER = (
     "training may have started from the beginning, because the program was restarted outside any protected loop and "
     "the step from which it continued is unknown. Its log may show whether it has loaded its own checkpoint"
@@ -162,7 +165,11 @@ def _describe_state(step: int) -> str:
 def _describe_checks(status: Status, *, is_comparing: bool) -> tuple[bool | None, str, str] | None:
     """Return the condition's value, reason and message, or None if nothing has been restored."""
     checks = status.checks
-    lists = {"not restored": checks.not_restored, "not checked": checks.unchecked, "checked": checks.checked}
+    lists = {
+        "not restored": checks.not_restored,
+        "not checked": _merge_changes(checks.unchecked),
+        "checked": checks.checked,
+    }
     message = "; ".join(f"{label}: {', '.join(items)}" for label, items in lists.items() if items)
     if checks.difference:
         causes = f"; not restored: {', '.join(checks.not_restored)}" if checks.not_restored else ""
@@ -189,6 +196,15 @@ def _describe_checks(status: Status, *, is_comparing: bool) -> tuple[bool | None
     if not checks.repeated_steps:
         return None, NO_REPEATED_STEPS, f"{_NOT_CONFIRMED}; {message}"
     return True, "ChecksPassed", f"{_describe_repeated_steps(checks)}; {message}"
+
+
+def _merge_changes(unchecked: tuple[str, ...]) -> tuple[str, ...]:
+    """Name a change of the program once. Several parts of the runtime notice it, each in its own terms."""
+    changes = [each.removeprefix(_EFFECT) for each in unchecked if each.startswith(_EFFECT)]
+    general = next((each for kind in _GENERAL_CHANGES for each in changes if each.startswith(kind)), None)
+    kept = [each for each in changes if each == general or not each.startswith(_GENERAL_CHANGES)]
+    others = (each for each in unchecked if not each.startswith(_EFFECT))
+    return (_EFFECT + " and of ".join(kept), *others) if kept else unchecked
 
 
 def _describe_repeated_steps(checks: CheckResults) -> str:

@@ -69,7 +69,7 @@ def _describe(observed: ObservedJob, status: Status, hold: Hold, now: datetime) 
         change = f"ConfigMap {source.config_map}, {change}"
     message = (
         f"{hold.message}. The job keeps its pods and its state until {_compute_end(observed, hold):%Y-%m-%dT%H:%M:%SZ}"
-        f", and continues if you change {change}"
+        f", and then fails. It continues if you change {change}"
     )
     return set_job_condition(observed, status, ConditionType.RUNNING, False, WAITING_FOR_FIX, message, now)
 

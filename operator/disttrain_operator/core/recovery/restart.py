@@ -15,7 +15,7 @@ from disttrain_contract.messages import RecoveryMode
 from disttrain_contract.names import pod_name
 from disttrain_operator.core import timing
 from disttrain_operator.core.actions import Event, Plan
-from disttrain_operator.core.conditions import ConditionType, WarningType
+from disttrain_operator.core.conditions import ConditionType, WarningType, is_true
 from disttrain_operator.core.diagnosis import (
     attempt,
     escalation,
@@ -51,7 +51,7 @@ from disttrain_operator.core.reporting.tracebacks import shorten_traceback
 from disttrain_operator.core.warnings import clear_warnings, find_warning
 from disttrain_operator.core.wording import format_count, keep_last_lines
 from disttrain_operator.core.workers import budget, graceful_stop, group, progress, relocation, step_times
-from disttrain_operator.core.workers.members import list_current_reports
+from disttrain_operator.core.workers.members import all_member_pods, list_current_reports, member_indices
 
 MAX_TRACEBACK_LENGTH = 4000
 """The number of characters at the end of a traceback that the status stores, so that they outlive the pod."""
@@ -155,7 +155,10 @@ def restart_or_fail(
         cause = replace(cause, failure_class=FailureClass.INEXACT, message=f"{cause.message}. {choice.why}")
 
     if choice.failed_method is not None:
-        outcome = _give_up_attempt(source.record_findings(observed, status, cause, choice.source), choice, now)
+        recorded = source.record_findings(observed, status, cause, choice.source)
+        if choice.source in (Source.EARLIER, Source.OWN_RESUME):
+            recorded = _record_discarded_steps(observed, recorded, cause)
+        outcome = _give_up_attempt(recorded, choice, now)
     else:
         place = _choose_place(observed, status, cause, now)
         if place.response is Conclusion.TOLERATE:
@@ -184,7 +187,7 @@ def fall_back(
 
 
 def _explain(observed: ObservedJob, status: Status, cause: MemberFailure, now: datetime) -> _Explanation:
-    cause = _add_unobserved_time(observed, _explain_move(observed, cause), now)
+    cause = _add_unobserved_time(observed, _count_lost_pods(observed, _explain_move(observed, cause)), now)
     in_program = _explain_early_exit(observed, status, cause)
     if uneven := uneven_steps.explain(observed, in_program):
         return _Explanation(uneven)
@@ -198,6 +201,20 @@ def _explain(observed: ObservedJob, status: Status, cause: MemberFailure, now: d
         cause = in_program
     has_returned = method is not None and _has_returned(observed, status, cause, now)
     return _Explanation(cause, source.classify_fault(status, cause, method, has_returned=has_returned), method)
+
+
+def _count_lost_pods(observed: ObservedJob, cause: MemberFailure) -> MemberFailure:
+    """Say so if the root cause is only one of several pods that are lost together."""
+    if cause.failure_class not in (FailureClass.NODE, FailureClass.POD):
+        return cause
+    status = observed.job.status
+    members = set(member_indices(observed.job))
+    pods = (pod for pod in all_member_pods(observed) if not (pod.deleting or pod.lost))
+    staying = {pod.index for pod in pods if not (cause.node_at_fault and pod.node == cause.node)}
+    if not is_true(status.conditions, ConditionType.RUNNING) or len(lost := members - staying - {*status.finished}) < 2:
+        return cause
+    count = f"all {len(members)}" if lost == members else f"{len(lost)} of the {len(members)}"
+    return replace(cause, message=f"{cause.message}; {count} {progress.PODS_ARE_LOST}")
 
 
 def _add_unobserved_time(observed: ObservedJob, cause: MemberFailure, now: datetime) -> MemberFailure:
@@ -257,6 +274,17 @@ def _has_returned(observed: ObservedJob, status: Status, cause: MemberFailure, n
 # Decide
 
 
+def _record_discarded_steps(observed: ObservedJob, status: Status, cause: MemberFailure) -> Status:
+    """Count the steps since the restore among those that going back repeats, however far training has come."""
+    reported = progress.find_progress(observed)
+    reached = max(cause.step or 0, reported.step if reported is not None else 0)
+    if (last := status.last_recovery) is None or last.recover_seconds is not None:  # It was a planned restart.
+        return replace(status, resized_at_step=max(reached, status.resized_at_step or 0) or None, lost_steps=None)
+    if reached <= (last.step or 0):
+        return status
+    return replace(status, last_recovery=replace(last, step=reached, step_is_lower_bound=not cause.is_step_exact))
+
+
 def _give_up_attempt(status: Status, choice: SourceChoice, now: datetime) -> _Outcome:
     """Restart from another source. The failure that has started the recovery remains the only one that counts."""
     method, why = choice.failed_method, choice.why[:MAX_CAUSE_LENGTH]
@@ -265,7 +293,9 @@ def _give_up_attempt(status: Status, choice: SourceChoice, now: datetime) -> _Ou
         next_method = RecoveryMode.CHECKPOINT.value if source.leaves_snapshot(choice.source, method) else None
         last = replace(last, method=next_method, restored_step=None, source=None, lost_steps=None)
         status = replace(status, last_recovery=last.add_fallback(method, why))
-    message = f"recovery with the method {method} did not complete: {why}"
+    message = (
+        f"the recovery from {'the snapshot' if method is RecoveryMode.MEMORY else 'a checkpoint'} has failed: {why}"
+    )
     return _Outcome(status, FailureClass.RECOVERY, message, choice, timing.count_remaining_backoff(status, now))
 
 
@@ -407,7 +437,7 @@ def _build_plan(observed: ObservedJob, outcome: _Outcome, pods_to_replace: tuple
     message += membership.describe_change(observed, members)
     # Only restarts after a failure have a number, which is the job's count of recoveries.
     is_counted = status.recoveries > observed.job.status.recoveries
-    message += f"; restart {status.recoveries} begins{when}" if is_counted else f"; all ranks start again{when}"
+    message += (f"; automatic restart {status.recoveries} begins" if is_counted else "; all ranks start again") + when
     use = source.choose_snapshot_use(observed, status, members, pods_to_replace)
     status = source.record_source(status, choice.source, use, choice.failed_method)
     if outcome.reason == FailureClass.HARDWARE:

@@ -33,4 +33,4 @@ def enforce_first_image(observed: ObservedJob, now: datetime) -> Plan | None:
         return finish.fail(observed, status, now, "ImagesDiffer", message)
     message = f"{cause}, so the pod is replaced"
     status = replace(status, replacing=(*status.replacing, *(pod.uid for pod in pods)))
-    return Plan(status=status, events=(Event("ImagePinned", message),), requeue_at=now, reason=message)
+    return Plan(status=status, events=(Event("PodsReplaced", message),), requeue_at=now, reason=message)

@@ -57,7 +57,7 @@ def begin(observed: ObservedJob, now: datetime) -> Plan | None:
     use = source.choose_snapshot_use(observed, status, member_indices(job))
     if is_true(status.conditions, ConditionType.RUNNING) and status.progress is not None:
         status = replace(status, resized_at_step=status.progress.step, lost_steps=None)
-    message = f"revision {revision.number} begins: the ranks start again with the updated code"
+    message = f"revision {revision.number} begins: the ranks stop, and training continues with the updated code"
     status = set_job_condition(observed, _forget_faults(status), ConditionType.RUNNING, False, UPDATING, message, now)
     status = replace(status, incarnation=revision.incarnation, revision=revision, source=None, snapshot_use=use)
     return Plan(status=status, requeue_at=now, reason=message)
@@ -138,7 +138,7 @@ def replace_stale_pods(observed: ObservedJob, now: datetime) -> Plan | None:
         "take another ConfigMap, kind of source, interpreter or number of ranks, and never sees a change of a "
         "ConfigMap that sets its variables or is mounted with a subPath"
     )
-    return Plan(status=status, events=(Event("UpdateNeedsPods", message),), requeue_at=now, reason=message)
+    return Plan(status=status, events=(Event("PodsReplaced", message),), requeue_at=now, reason=message)
 
 
 def refresh_mounts(observed: ObservedJob) -> Iterator[RefreshMounts]:

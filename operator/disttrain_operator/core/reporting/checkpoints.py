@@ -84,7 +84,7 @@ def update_handover(observed: ObservedJob, status: Status, now: datetime) -> Sta
     checkpoint = find_warning(status, WarningType.CHECKPOINT)
     if checkpoint is not None and checkpoint.reason == "GracePeriodTooShort":
         status = clear_warnings(status, WarningType.CHECKPOINT)  # It returns without its promise about drains.
-    return set_warning(status, kind, "HandoverTooSlow", warning, now)
+    return set_warning(status, kind, "GracePeriodTooShort", warning, now)
 
 
 def update_remote_copied(observed: ObservedJob, status: Status, now: datetime) -> Status:

@@ -14,7 +14,7 @@ from disttrain_operator.core.conditions import (
     is_true,
 )
 from disttrain_operator.core.model import Status, Verdict
-from disttrain_operator.core.reporting.status import KSTATUS_TYPES, REASONS_WITHOUT_EVENT, SUSPEND_REASONS
+from disttrain_operator.core.reporting.status import KSTATUS_TYPES, REASONS_WITHOUT_EVENT, RESTORING, SUSPEND_REASONS
 from disttrain_operator.core.warnings import find_warning
 
 _SUMMARY_TYPES = KSTATUS_TYPES | {ConditionType.DEGRADED}
@@ -26,6 +26,8 @@ def list_events(old: Status, new: Status) -> tuple[Event, ...]:
     events = []
     if new.restore_reason and new.restore_message and new.restore_message != old.restore_message:
         events.append(Event(new.restore_reason, new.restore_message))
+    was_restoring = (running := find(old.conditions, ConditionType.RUNNING)) and running.reason == RESTORING
+    if events or (was_restoring and new.restore_reason):
         changed = [c for c in changed if c.reason != "Running"]  # The restore implies it.
     events += _list_verdict_events(old, new)
     events += _list_warning_events(old, new)
@@ -38,15 +40,16 @@ def _list_verdict_events(old: Status, new: Status) -> Iterator[Event]:
     before, last = old.last_recovery, new.last_recovery
     if before is None or last is None or before.incarnation != last.incarnation or before.verdict is last.verdict:
         return
+    ended = f"the fault ({last.failure_class}) has not returned"
     if last.verdict is Verdict.NODE:
         targets = (
             target for each in old.occurrences if each.incarnation == last.incarnation for target in each.targets
         )
         nodes = sorted({target.node for target in targets if target.node})
         place = f"node {', '.join(nodes)}" if nodes else "the suspect node"
-        yield Event("FaultEnded", f"the fault ({last.failure_class}) has ended since the job has left {place}")
+        yield Event("FaultEnded", f"{ended} since the job left {place}, which was probably its cause")
     elif last.verdict is Verdict.POD:
-        yield Event("FaultEnded", f"the fault ({last.failure_class}) has ended in new pods")
+        yield Event("FaultEnded", f"{ended} in the new pods, so the old ones were probably its cause")
 
 
 def _list_warning_events(old: Status, new: Status) -> Iterator[Event]:

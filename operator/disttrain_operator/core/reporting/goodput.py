@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from dataclasses import replace
 from datetime import datetime, timedelta
-from itertools import groupby
+from itertools import groupby, pairwise
 
 from disttrain_contract.failures import FailureClass
 from disttrain_contract.messages import Checkpoint
@@ -40,7 +40,7 @@ def update_ledger(observed: ObservedJob, status: Status, now: datetime) -> Goodp
     ledger = _move_detection(status.goodput, job.status.last_recovery, status.last_recovery)
     is_restart = job.status.last_recovery is not None
     if program.reports_steps(job.spec, status) and not program.reports_steps(job.spec, job.status):
-        ledger = _withdraw_productive_time(record_startup(ledger, is_restart=is_restart))
+        ledger = _withdraw_productive_time(record_startup(ledger, is_restart=is_restart), status.start_time)
     ledger = _catch_up(observed, status, ledger, now)
     if _has_failed_without_step(observed, status):
         ledger = record_startup(ledger, is_restart=is_restart)
@@ -77,12 +77,21 @@ def _find_new_failure(observed: ObservedJob, status: Status) -> Recovery | None:
     return last if last is not None and (before is None or before.incarnation != last.incarnation) else None
 
 
-def _withdraw_productive_time(ledger: GoodputLedger) -> GoodputLedger:
-    """Count the earlier attempts of a command as its start, now that it turns out to report steps."""
+def _withdraw_productive_time(ledger: GoodputLedger, since: datetime | None) -> GoodputLedger:
+    """Count a command's attempts since it became active as its start, now that it turns out to report steps."""
+    # A resumed local run has the ledger of the earlier one, but not its steps.
+    attempts = {
+        start: (end - start).total_seconds()
+        for (bucket, start), (_, end) in pairwise(ledger.timeline)
+        if bucket is TimeBucket.PRODUCTIVE and (since is None or start >= since)
+    }
     seconds = dict(ledger.seconds)
-    if not (withdrawn := seconds.pop(TimeBucket.PRODUCTIVE, 0.0)):
+    productive = seconds.pop(TimeBucket.PRODUCTIVE, 0.0)
+    if not (withdrawn := min(productive, sum(attempts.values()))):
         return ledger
-    entries = ((TimeBucket.STARTING if b is TimeBucket.PRODUCTIVE else b, start) for b, start in ledger.timeline)
+    if (kept := round(productive - withdrawn, 3)) > 0:
+        seconds[TimeBucket.PRODUCTIVE] = kept
+    entries = ((TimeBucket.STARTING if start in attempts else bucket, start) for bucket, start in ledger.timeline)
     timeline = tuple(next(equal) for _, equal in groupby(entries, lambda entry: entry[0]))
     return replace(ledger, seconds=seconds, timeline=timeline).add(TimeBucket.STARTING, withdrawn)
 

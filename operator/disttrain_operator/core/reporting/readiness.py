@@ -40,7 +40,6 @@ POD_START_TIME = timedelta(minutes=5)
 
 SCHEDULER_RESPONSE_TIME = timedelta(seconds=30)
 """How long a gang scheduler may say nothing about a job's pods before that is reported."""
-FORK_SERVER_UNAVAILABLE = "ForkServerUnavailable"
 
 
 def update_workers_ready(observed: ObservedJob, status: Status, now: datetime) -> Status:
@@ -53,12 +52,9 @@ def update_workers_ready(observed: ObservedJob, status: Status, now: datetime) -
         if status.preflight is PreflightState.RUNNING:
             message = "checking the devices and the links between the pods"
             return set_job_condition(observed, status, kind, None, PREFLIGHT_RUNNING, message, now)
-        slow_restart = _describe_fork_server_errors(observed)
         if group.count_vacancies(observed.job):
-            message = "; ".join(filter(None, (_describe_partial_group(observed, status, now), slow_restart)))
+            message = _describe_partial_group(observed, status, now)
             return set_job_condition(observed, status, kind, False, "PartialGroup", message, now)
-        if slow_restart:
-            return set_job_condition(observed, status, kind, True, FORK_SERVER_UNAVAILABLE, slow_restart, now)
         if status.preflight and (current := find(status.conditions, kind)) and current.reason == PREFLIGHT_PASSED:
             return status  # Its message has the measurements.
         message = "all workers are connected" if len(members) > 1 else "the worker is connected"
@@ -133,17 +129,6 @@ def update_same_image(observed: ObservedJob, status: Status, now: datetime) -> S
         "its workers may have run different code. Name the image by digest, or use a new tag for each build"
     )
     return set_warning(status, kind, "ImagesDiffer", message, now)
-
-
-def _describe_fork_server_errors(observed: ObservedJob) -> str | None:
-    """Name the pods, standbys included, whose fork server is unavailable."""
-    pods = (p for p in observed.pods if not p.foreign and not p.deleting and p.exit is None and p.lost is None)
-    errors = sorted((p.index, p.name, e) for p in pods if p.report is not None and (e := p.report.fork_server_error))
-    if not errors:
-        return None
-    _, name, error = errors[0]
-    others = f" and {len(errors) - 1} more" if len(errors) > 1 else ""
-    return f"ranks in pod {name}{others} restart slowly until the agent has a working fork server again: {error}"
 
 
 def _describe_partial_group(observed: ObservedJob, status: Status, now: datetime) -> str:

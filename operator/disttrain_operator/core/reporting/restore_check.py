@@ -28,7 +28,7 @@ def check_restore(incarnation: int, restore: Restore, recorded: Checkpoint | Non
         return True, "FromMemory", f"{resumed}, using a snapshot in the memory of its pods"
     skipped = f"; skipped: {'; '.join(restore.skipped)}" if restore.skipped else ""
     if restore.source == "none" and restore.skipped:
-        return False, "NothingVerified", f"no checkpoint passed verification, so training starts at step 0{skipped}"
+        return False, "SkippedCorrupt", f"no checkpoint passed verification, so training starts at step 0{skipped}"
     if restore.source in ("script", "unknown"):
         message = f"the program's own code chose where it resumed{skipped}"
         return (False, "ResumeNotVerified", message) if restore.skipped else None
@@ -50,7 +50,7 @@ def _compare_with_commit(
     matches = recorded is not None and (restore.step, restore.digest) == (recorded.step, recorded.digest)
     comparison = ", equal to the one recorded at its commit" if matches else ""
     reason = "SkippedCorrupt" if restore.skipped else "FilesVerified"
-    message = f"{resumed}, whose files have the digest {restore.digest[:19]}…{comparison}{skipped}"
+    message = f"{resumed}, using an intact checkpoint (digest {restore.digest[:19]}…{comparison}){skipped}"
     return not restore.skipped, reason, message
 
 

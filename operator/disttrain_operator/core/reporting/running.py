@@ -14,9 +14,10 @@ from disttrain_operator.core.conditions import (
     find,
     is_true,
 )
+from disttrain_operator.core.diagnosis import first_step
 from disttrain_operator.core.model import ObservedJob, Status
 from disttrain_operator.core.reporting import restore_check
-from disttrain_operator.core.reporting.status import RESTORING, has_started_over, set_job_condition
+from disttrain_operator.core.reporting.status import RESTORING, describe_recoveries, has_started_over, set_job_condition
 from disttrain_operator.core.warnings import clear_warnings, find_warning, set_warning
 from disttrain_operator.core.wording import format_count
 from disttrain_operator.core.workers import group, program, progress
@@ -51,11 +52,9 @@ def update_running(observed: ObservedJob, status: Status, now: datetime) -> Stat
 def _set_running(observed: ObservedJob, status: Status, now: datetime) -> Status:
     workers = format_count(len(member_indices(observed.job)), "worker")
     if _is_restoring(observed, status):
-        message = f"the program has restarted on {workers}, and has not restored its state or made a step yet"
+        message = f"the program has started again on {workers}, and has not made a step yet"
         return set_job_condition(observed, status, ConditionType.RUNNING, True, RESTORING, message, now)
-    message = f"training runs on {workers}"
-    if status.recoveries:
-        message += f" after {format_count(status.recoveries, 'restart')}"
+    message = f"training runs on {workers}{describe_recoveries(observed.job.spec, status)}"
     restore = progress.find_restore(observed)
     if restore is not None and restore.source == "script":  # Other restores have an event of their own.
         message += _describe_lost_steps(status, restore)
@@ -65,11 +64,10 @@ def _set_running(observed: ObservedJob, status: Status, now: datetime) -> Status
 
 
 def _is_restoring(observed: ObservedJob, status: Status) -> bool:
-    """Return whether a program that reports steps has reported neither a restore nor a step since a failure."""
-    spec = observed.job.spec
-    if not program.reports_steps(spec, status) or program.has_resumed(spec, status):
-        return False
-    return progress.find_restore(observed) is None and progress.find_progress(observed) is None
+    """Return whether a program that reports steps has made none since it was started again."""
+    is_restarted = status.incarnation > 1 and (status.progress is not None or status.last_recovery is not None)
+    is_expected = is_restarted and program.reports_steps(observed.job.spec, status)
+    return is_expected and not first_step.has_trained(observed, status)
 
 
 def update_restart_outcome(observed: ObservedJob, status: Status, now: datetime) -> Status:
@@ -81,9 +79,10 @@ def update_restart_outcome(observed: ObservedJob, status: Status, now: datetime)
         return status
     if program.precedes_training(restore, status) or program.begins_next_training(restore, observed.job.status):
         return status
+    lost_in_stop = status.lost_steps if observed.job.status.resized_at_step else None
     is_undecided = not has_started_over(status)
     lost_in_failure = last.lost_steps if is_undecided and last is not None and last.source == "none" else None
-    if restore.source == "none" and (lost := observed.job.status.resized_at_step or lost_in_failure):
+    if restore.source == "none" and (lost := lost_in_stop or lost_in_failure):
         message = _describe_start_over(observed, status, lost, restore)
         return set_warning(status, kind, STARTED_OVER, message, now)
     return status if restore.source == "none" else clear_warnings(status, kind)
@@ -91,9 +90,8 @@ def update_restart_outcome(observed: ObservedJob, status: Status, now: datetime)
 
 def _describe_start_over(observed: ObservedJob, status: Status, lost: int, restore: Restore) -> str:
     spec = observed.job.spec
-    if observed.job.status.resized_at_step:  # That is the last report, after which the ranks may have trained on.
-        reached = progress.find_previous_step(observed)
-        lost, is_lower_bound = max(lost, reached), reached < lost
+    if observed.job.status.resized_at_step:
+        is_lower_bound = progress.find_previous_step(observed) < lost
     else:
         is_lower_bound = status.last_recovery is not None and status.last_recovery.step_is_lower_bound
     subject = f"training call {restore.call} of the program" if restore.call > 1 else "the program"
@@ -138,7 +136,12 @@ def update_restore_source(observed: ObservedJob, status: Status, now: datetime) 
     current = find_warning(status, kind)
     # All later states derive from one that could not be verified, until training starts over.
     is_inherited = current is not None and current.reason in ("DigestMismatch", "ResumeNotVerified")
-    result = restore_check.check_restore(status.incarnation, restore, observed.job.status.checkpoint)
+    recorded = observed.job.status.checkpoint
+    if recorded and any(
+        r.incarnation >= recorded.incarnation and r.first_step <= recorded.step for r in status.rollbacks
+    ):
+        recorded = None  # The ranks were told to skip it, so it is not missing.
+    result = restore_check.check_restore(status.incarnation, restore, recorded)
     if result is None:
         return clear_warnings(status, kind) if is_inherited and _is_clean_start(restore) else status
     is_expected, reason, message = result
@@ -163,4 +166,4 @@ def _describe_lost_steps(status: Status, restore: Restore) -> str:
     if last is None or not last.lost_steps or (last.restored_step, last.source) != (restore.step, restore.source):
         return ""
     bound = "at least " if last.step_is_lower_bound else ""
-    return f"; the failure lost {bound}{format_count(last.lost_steps, 'step')}"
+    return f"; the failure lost {bound}{format_count(last.lost_steps, 'step')}, which training repeats"

@@ -11,8 +11,10 @@ from disttrain_operator.core.conditions import (
     find,
     set_condition,
 )
-from disttrain_operator.core.model import ObservedJob, Status
+from disttrain_operator.core.model import ObservedJob, Spec, Status
 from disttrain_operator.core.warnings import find_warning
+from disttrain_operator.core.wording import format_count
+from disttrain_operator.core.workers import program
 from disttrain_operator.core.workers.members import list_current_reports, member_indices
 
 CHECKS_PENDING = "ChecksPending"
@@ -74,6 +76,14 @@ def has_non_finite_weights(status: Status) -> bool:
 def has_started_over(status: Status) -> bool:
     """Return whether the program lost all its steps when it was last restarted."""
     return find_warning(status, WarningType.RESTART) is not None
+
+
+def describe_recoveries(spec: Spec, status: Status) -> str:
+    """Return " after 2 recoveries", or nothing. They are restarts unless the program is known to have resumed."""
+    last = status.last_recovery
+    has_recovered = last is None or last.source is not None or program.is_managed(spec, status)
+    nouns = ("recovery", "recoveries") if has_recovered and not has_started_over(status) else ("restart", "restarts")
+    return f" after {format_count(status.recoveries, *nouns)}" if status.recoveries else ""
 
 
 def has_all_findings(observed: ObservedJob) -> bool:

@@ -168,7 +168,10 @@ def _compute_running_state(status: Status, running: Condition) -> str:
     if find_warning(status, WarningType.STUCK):
         return "Stuck"
     if running.reason == RESTORING:
-        return "Restarting"
+        if status.revision is not None and status.revision.is_pending:
+            return UPDATING
+        last = status.last_recovery
+        return "Restarting" if last is not None and last.recover_seconds is None else "Starting"
     return NON_FINITE_WEIGHTS if has_non_finite_weights(status) else "Running"
 
 

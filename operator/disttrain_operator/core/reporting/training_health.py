@@ -91,7 +91,7 @@ def update_stuck(observed: ObservedJob, status: Status, now: datetime) -> Status
         message = f"rank {hang.stall.rank} on {hang.pod.name}: {hang.message}{why}{stack}"
         return set_warning(status, kind, "Hang" if hang.is_hung else "NoSteps", message, now)
     if (delay := first_step.describe_delay(observed, status, now)) is not None:
-        return set_warning(status, kind, "NoFirstStep", delay, now)
+        return set_warning(status, kind, "NoSteps", delay, now)
     # An agent that has not reconnected yet, for example after an operator restart, may still have the stall.
     is_known = all(pod.exit is not None or group.is_ready(pod) for pod in group.member_pods(observed).values())
     return clear_warnings(status, kind) if is_known else status

@@ -209,7 +209,8 @@ def list_events(observed: ObservedJob, status: Status, now: datetime) -> Iterato
             minutes = max(1, round(score.avoided_for.total_seconds() / 60))
             jobs = "all namespaces" if score.namespace == ALL_NAMESPACES else f"namespace {score.namespace}"
             effect = f"for the next {minutes} min, new worker pods in {jobs} use other nodes if they can"
-            yield Event("NodeAvoided", f"node {score.node} has had failures ({classes}): {effect}", warning=True)
+            problem = "was lost" if classes == FailureClass.NODE else f"has had failures ({classes})"
+            yield Event("NodeAvoided", f"node {score.node} {problem}: {effect}", warning=True)
 
 
 def _list_avoided_scores(observed: ObservedJob, status: Status, now: datetime) -> list[NodeScore]:

@@ -10,6 +10,7 @@ from dataclasses import replace
 from datetime import datetime, timedelta
 
 from disttrain_contract.agent_protocol import Report, SourceVersion
+from disttrain_contract.failures import FailureClass
 from disttrain_contract.messages import (
     EVAL_LOSS,
     EVAL_LOSS_NAMES,
@@ -31,6 +32,8 @@ from disttrain_operator.core.workers.stragglers import add_observed_times
 _STORAGE_SOURCES = ("volume", "remote")
 RESTORED_SOURCES = frozenset({"memory", *_STORAGE_SOURCES})
 """The sources of state that the runtime, and not the script, has loaded."""
+PODS_ARE_LOST = "pods are lost"
+"""Ends the cause of a failure that has taken several pods."""
 UNKNOWN_SOURCE = "unknown"
 """A script has loaded something, but its step cannot be told."""
 
@@ -63,7 +66,7 @@ def apply_reports(observed: ObservedJob, now: datetime) -> Status:
     status = replace(status, stored_snapshot_step=_find_stored_snapshot(observed, status))
     status = _track_startup(observed, status, now)
     if start is None or not program.precedes_training(start, status):
-        status = _track_resize(status, restore, reported)
+        status = _track_resize(observed, status, restore, reported)
         status = replace(status, last_recovery=_track_recovery(observed, status, restore, reported, now))
         if start is not None and reported is not None:  # Until then, `status.progress` describes the previous one.
             spike_step = None if program.begins_next_training(start, status) else status.first_spike_step
@@ -259,13 +262,15 @@ def _track_startup(observed: ObservedJob, status: Status, now: datetime) -> Stat
     return replace(status, startup_seconds=round(max(0.0, (now - running.since).total_seconds()), 1))
 
 
-def _track_resize(status: Status, restore: Restore | None, reported: Progress | None) -> Status:
+def _track_resize(observed: ObservedJob, status: Status, restore: Restore | None, reported: Progress | None) -> Status:
     """Record how many steps a resized group repeats, and clear `resized_at_step` once it has caught up."""
     step = status.resized_at_step
     if step is None:
         return status
     if restore is None:  # A restore is reported before the first step, so the lost steps stay unknown.
         return replace(status, resized_at_step=None) if reported is not None else status
+    if restore.source == "none":  # The step is that of the last report, after which the ranks may have trained on.
+        step = max(step, find_previous_step(observed))
     lost = 0 if program.begins_next_training(restore, status) else step - restore.step
     caught_up = lost <= 0 or _has_passed(reported, step)
     return replace(
@@ -288,6 +293,7 @@ def _track_recovery(
     if last.restored_step is None and restore is not None:
         last = _apply_survivors_step(observed, _credit_unobserved_steps(observed.job.status, last, restore), restore)
         last = _apply_method(status, _apply_restore(spec, status, last, restore), restore)
+        last = _add_later_losses(observed, last)
     if program.is_managed(spec, status):
         is_in_next_call = reported is not None and reported.step < (last.restored_step or 0)
         has_resumed = _has_passed(reported, last.step or 0) or is_in_next_call
@@ -341,6 +347,16 @@ def _credit_unobserved_steps(status: Status, last: Recovery, restore: Restore) -
     seconds = min(max(0.0, (restore.step - (last.step or 0)) / speed), detect_seconds)
     failed_at = last.failed_at + timedelta(seconds=seconds)
     return replace(last, failed_at=failed_at, detect_seconds=round(detect_seconds - seconds, 3))
+
+
+def _add_later_losses(observed: ObservedJob, last: Recovery) -> Recovery:
+    """Say that all pods are lost, if the others have followed the first one before the group could form again."""
+    pods = all_member_pods(observed)
+    are_all_new = len(pods) > 1 and all(pod.incarnation > last.incarnation for pod in pods)
+    is_loss = last.failure_class in (FailureClass.NODE, FailureClass.POD)
+    if not (is_loss and are_all_new) or last.source == "memory" or last.cause.endswith(PODS_ARE_LOST):
+        return last
+    return replace(last, cause=f"{last.cause}; all {len(pods)} {PODS_ARE_LOST}")
 
 
 def _apply_method(status: Status, last: Recovery, restore: Restore) -> Recovery:

@@ -52,7 +52,7 @@ async def test_recovery_without_memfd_and_pidfd(rig: Rig, tmp_path: Path) -> Non
         status = await loop.signal_rank(1, signal.SIGKILL)
     assert status.last_recovery and status.last_recovery.source == "volume"
     assert status.recoveries == 1 and status.last_recovery and (status.last_recovery.restored_step or 0) >= 10
-    assert "ForkServerUnavailable" not in [c.reason for c in status.conditions]
+    assert "fast restarts are off" not in loop.agents[0].output
     assert "executed" not in loop.agents[0].output
     programs = (site / "programs").read_text()
     assert "disttrain_runtime.agent.forkserver.server" in programs

@@ -202,7 +202,7 @@ def test_mirror_killed_during_upload_is_replaced(job: CheckpointDir, tmp_path: P
     assert mirror.poll() == []
     os.kill(mirror.pid or 0, signal.SIGKILL)
     (event,) = wait_for_results(mirror)
-    assert (event.reason, event.step) == ("MirrorDied", 20)
+    assert (event.reason, event.step) == ("RemoteFailed", 20)
     assert "SIGKILL" in event.message
     assert copy(job, mirror, 30).reason == ""
     assert list_remote_steps(connect(url)) == [30, 10]
@@ -218,7 +218,7 @@ def test_failure_to_start_mirror_is_reported(
     monkeypatch.setattr("disttrain_runtime.checkpoint.helper_process.subprocess.Popen", refused)
     commit_fake_checkpoint(job, 10)
     (event,) = make_mirror(job, f"file://{tmp_path}/remote", mirrors).offer(job.fence, 10)
-    assert (event.reason, event.step) == ("MirrorDied", 10)
+    assert (event.reason, event.step) == ("RemoteFailed", 10)
 
 
 def test_retention_passes_emptied_directories(job: CheckpointDir, s3: str, mirrors: list[Mirror]) -> None:

@@ -74,7 +74,7 @@ def test_early_exit_is_no_network_failure(state: AgentState, expected: str) -> N
 
 def test_restart_names_pod_once_and_counts_only_failures() -> None:
     decision = run_plan(make_job(status=running(5)), training(0, 5), training(2, 5))
-    assert decision.reason == "pod mnist-1 was deleted; restart 1 begins"
+    assert decision.reason == "pod mnist-1 was deleted; automatic restart 1 begins"
 
 
 def test_replacement_is_no_resize_and_no_standby() -> None:

@@ -287,7 +287,7 @@ def test_slow_transfer_warns_of_a_drain() -> None:
         taken = SnapshotReport(step=5, every_seconds=800, pause_seconds=1, transfer_seconds=seconds, bytes=64)
         first = replace(make_report(instrumentation=REPLICATED), progress=Progress(step=9, snapshot=taken))
         job.plan(10, make_pod(0, first), make_pod(1, make_report(instrumentation=REPLICATED)))
-        return [warning.message for warning in job.status.warnings if warning.reason == "HandoverTooSlow"]
+        return [warning.message for warning in job.status.warnings if warning.type == "Snapshot"]
 
     job = CommandJob(workers=2)
     (message,) = report(40)

@@ -494,7 +494,7 @@ def test_startup_deadline_reports_blocker():
 
 CLAIMS = {
     "ClaimNotFound": None,
-    "ClaimReadOnly": Claim(name="data", access_modes=("ReadOnlyMany",)),
+    "ClaimUnusable": Claim(name="data", access_modes=("ReadOnlyMany",)),
     "ClaimTerminating": Claim(name="data", deleting=True),
 }
 

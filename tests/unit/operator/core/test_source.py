@@ -118,7 +118,7 @@ def test_existing_read_write_once_claim_colocates_pods() -> None:
     assert "podAffinity" in build_pod(job, 0, 1, AgentEndpoint(url=""))["spec"]["affinity"]
 
 
-@pytest.mark.parametrize(("workers", "reason"), [(1, "Accepted"), (2, "ClaimSinglePod")])
+@pytest.mark.parametrize(("workers", "reason"), [(1, "Accepted"), (2, "ClaimUnusable")])
 def test_read_write_once_pod_claim(workers: int, reason: str) -> None:
     job = make_job(workers=workers, claim=ClaimSpec(name="data", size="1Gi", access_modes=("ReadWriteOncePod",)))
     assert condition(run_plan(job), ConditionType.ADMITTED).reason == reason

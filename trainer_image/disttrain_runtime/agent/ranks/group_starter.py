@@ -76,11 +76,6 @@ class GroupStarter:
         """Whether the fork server is still importing its modules."""
         return self._fork_server is not None and not self._fork_server.startup.done()
 
-    @property
-    def fork_server_error(self) -> str | None:
-        """Why the pod has to do without its fork server."""
-        return self._fork_server.error if self._fork_server is not None else None
-
     def use_program(self, program: Program) -> None:
         """Start the ranks of `program` from now on, with a fork server that has its environment and its packages.
 

@@ -274,4 +274,4 @@ class FileUpload:
 
 
 def _make_died_response(step: int, error: Exception) -> MirrorResponse:
-    return MirrorResponse(step=step, reason="MirrorDied", message=str(error))
+    return MirrorResponse(step=step, reason="RemoteFailed", message=str(error))

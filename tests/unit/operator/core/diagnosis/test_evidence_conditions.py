@@ -276,8 +276,8 @@ WARNING = Severity.WARNING
     ),
     further_cut_links_are_counted=(
         {"pods": [probing(0, 1, 2), worker(1), worker(2)]},
-        "the network drops the packets from pod mnist-0 (node node-0) to pod mnist-1 (node node-1), and 1 more pairs "
-        "of pods are cut off too; no step for 30 s after step 7",
+        "the network drops the packets from pod mnist-0 (node node-0) to pod mnist-1 (node node-1), and between 1 more "
+        "pair of pods; no step for 30 s after step 7",
     ),
     failed_rendezvous_blames_the_network=(
         {"pods": pair(CONNECTING, CONNECTING)},

@@ -128,7 +128,7 @@ def test_error_is_located(kind: FailureClass, times: int, verdict: str, evidence
     assert job.recovery.recover_seconds == 20 * times + 1
 
 
-@pytest.mark.parametrize(("times", "ends"), [(1, []), (2, ["in new pods"]), (3, ["since the job has left node b"])])
+@pytest.mark.parametrize(("times", "ends"), [(1, []), (2, ["in the new pods"]), (3, ["since the job left node b"])])
 def test_verdict_has_an_event(times: int, ends: list[str]) -> None:
     job = LoopJob()
     for _ in range(times):
@@ -136,7 +136,9 @@ def test_verdict_has_an_event(times: int, ends: list[str]) -> None:
     for step in (51, 52):
         job.report(step, verified_step=step)
     messages = [event.message for event in job.events if event.reason == "FaultEnded"]
-    assert messages == [f"the fault (NonFinite) has ended {end}" for end in ends]
+    assert [each.partition(",")[0] for each in messages] == [
+        f"the fault (NonFinite) has not returned {e}" for e in ends
+    ]
 
 
 @pytest.mark.parametrize(
@@ -248,7 +250,7 @@ def test_outage_is_retried_for_an_hour_outside_the_budget() -> None:
     for _ in range(30):
         job.crash(30, FailureClass.OUTAGE, on_both=True)
         job.seconds += 60
-    assert (job.status.state, job.status.attempts) == ("Running", 0)
+    assert (job.status.state, job.status.attempts) == ("Restarting", 0)
     job.seconds += 1800
     assert condition(job.crash(30, FailureClass.OUTAGE), ConditionType.FAILED).reason == "BudgetExhausted"
 

@@ -19,7 +19,7 @@ def test_restarted_group_without_step_is_stuck(restore: Restore | None) -> None:
     )
     assert job.plan(30, *pods).requeue_at == later(170)
     assert job.plan(170, *pods).status.state == "Stuck"
-    assert (job.events[-1].reason, job.events[-1].warning) == ("NoFirstStep", True)
+    assert (job.events[-1].reason, job.events[-1].warning) == ("NoSteps", True)
     assert job.plan(180, active(0, 2, step=26), active(1, 2)).status.state == "Running"
 
 

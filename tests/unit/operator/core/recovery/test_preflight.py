@@ -90,7 +90,7 @@ def test_only_faulty_pod_is_replaced(result: PreflightResult, group_size: int) -
             (event,) = (event for event in job.events if "preflight check failed" in event.message)
             assert event.reason == FailureClass.HARDWARE and not job.status.warnings
             assert event.message.startswith(f"the preflight check failed: pod mnist-{bad} on node {job.nodes[bad]}: ")
-            assert event.message.endswith("; restart 1 begins")
+            assert event.message.endswith("; automatic restart 1 begins")
 
 
 def test_faulty_pods_are_replaced_together() -> None:

@@ -151,35 +151,38 @@ PAUSE = cause(HANG, pod="", symptom=Symptom.PAUSE, pause_location="a.py:1")
 
 
 @table(
-    crash_names_rank_and_pod=({}, ("rank 1 on mnist-1: bad; restart 1 begins", 1)),
-    crash_without_a_rank_names_the_pod=({"cause": cause(SIGNAL)}, ("mnist-1: bad; restart 1 begins", 1)),
+    crash_names_rank_and_pod=({}, ("rank 1 on mnist-1: bad; automatic restart 1 begins", 1)),
+    crash_without_a_rank_names_the_pod=({"cause": cause(SIGNAL)}, ("mnist-1: bad; automatic restart 1 begins", 1)),
     pod_is_named_only_once=(
         {"cause": cause(SIGNAL, message="pod mnist-1 died")},
-        ("pod mnist-1 died; restart 1 begins", 1),
+        ("pod mnist-1 died; automatic restart 1 begins", 1),
     ),
     rank_is_named_with_its_pod=(
         {"cause": replace(CRASH, message="pod mnist-1 died")},
-        ("rank 1 on mnist-1: pod mnist-1 died; restart 1 begins", 1),
+        ("rank 1 on mnist-1: pod mnist-1 died; automatic restart 1 begins", 1),
     ),
     straggler_is_free_and_waits_for_nothing=(
         {"cause": cause(SLOW), "last_recovery": recovery()},
-        ("bad; restart 1 begins", 0),
+        ("bad; automatic restart 1 begins", 0),
     ),
     deleted_pod_is_free_but_backs_off=(
         {"cause": cause(FailureClass.POD, pod=""), "last_recovery": recovery()},
-        ("bad; restart 1 begins in 5 s", 0),
+        ("bad; automatic restart 1 begins in 5 s", 0),
     ),
-    outage_is_free=({"cause": OUTAGE}, ("bad; restart 1 begins", 0)),
-    outage_counts_under_a_rule=({"cause": OUTAGE, "rules": rule(FailureClass.OUTAGE)}, ("bad; restart 1 begins", 1)),
+    outage_is_free=({"cause": OUTAGE}, ("bad; automatic restart 1 begins", 0)),
+    outage_counts_under_a_rule=(
+        {"cause": OUTAGE, "rules": rule(FailureClass.OUTAGE)},
+        ("bad; automatic restart 1 begins", 1),
+    ),
     repeated_outage_explains_the_budget=(
         EARLIER_OUTAGE | {"last_recovery": recovery()},
-        ("bad; an outage counts against spec.recovery.budget only after an hour; restart 1 begins in 1 s", 0),
+        ("bad; an outage counts against spec.recovery.budget only after an hour; automatic restart 1 begins in 1 s", 0),
     ),
-    pause_is_free=({"cause": PAUSE, "last_recovery": recovery()}, ("bad; restart 1 begins", 0)),
-    pause_counts_under_a_rule=({"cause": PAUSE, "rules": rule(HANG)}, ("bad; restart 1 begins", 1)),
+    pause_is_free=({"cause": PAUSE, "last_recovery": recovery()}, ("bad; automatic restart 1 begins", 0)),
+    pause_counts_under_a_rule=({"cause": PAUSE, "rules": rule(HANG)}, ("bad; automatic restart 1 begins", 1)),
     free_failure_ignores_an_exhausted_budget=(
         {"cause": cause(FailureClass.POD, pod=""), "charges": (NOW,) * 9},
-        ("bad; restart 1 begins", 0),
+        ("bad; automatic restart 1 begins", 0),
     ),
 )
 def test_message_and_charge(changes, expected):

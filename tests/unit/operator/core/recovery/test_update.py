@@ -380,7 +380,7 @@ def test_pods_that_cannot_take_the_update_save_and_are_replaced(code: Any, why: 
     assert job.status.replacing == ()
     decision = job.plan(22, *job.pods())
     assert not decision.actions and job.status.replacing == ("uid-0", "uid-1")
-    assert any(each.reason == "UpdateNeedsPods" and why in each.message for each in decision.events)
+    assert any(each.reason == "PodsReplaced" and why in each.message for each in decision.events)
     assert not list_memberships(job.plan(23, *job.pods()))
     new = [replace(pod, uid=f"new-{pod.index}", incarnation=2) for pod in job.pods(has_snapshot=False)]
     assert len(list_memberships(job.plan(30, *new))) == 2 and job.status.recoveries == 0
