@@ -11,19 +11,23 @@ import functools
 import gc
 import io
 import re
+import sys
 import threading
 import types
+from pathlib import Path
 
 from torch import Tensor, nn
 from torch.optim import Optimizer
 from torch.utils.data import DataLoader, Dataset
+
+from disttrain_runtime.system.user_code import is_user_module
 
 
 class Exemption(enum.Enum):
     """The reason why an object may differ."""
 
     OUTPUT = "It only reports, so training does not depend on it."
-    LOCK = "It coordinates the threads of its own process."
+    LOCK = "It coordinates the threads of its own process, or sets a mode for a block of code."
     CONNECTION = "It stands for something outside the process, to which each process connects itself."
     CACHE = "It keeps what can be computed or read again."
     FRAMEWORK = "It runs the training, and the client of the session restores what matters of it."
@@ -36,27 +40,38 @@ _TABLE = {
     ),
     Exemption.LOCK: (
         "_thread.(lock|RLock)", "threading(?!.Event)", "concurrent", "multiprocessing(?!.sharedctypes)",
-        "contextlib.(ExitStack|_GeneratorContextManager)", "torch.(Event|Stream)",
+        "contextlib(?!.Abstract|.ContextDecorator)", "torch.(Event|Stream|amp.autocast_mode|autograd.grad_mode)",
     ),
     Exemption.CONNECTION: (
         "_io._IOBase", "tempfile", "_socket", "_ssl", r"http(x\d?)?", "urllib3", "_?asyncio", "subprocess", "sqlite3",
-        "psutil", "fsspec", "torch._C._distributed_c10d",
+        "psutil", "fsspec", "os._Environ", "numpy.memmap", "torch.*distributed_c10d", "sqlalchemy", "grpc",
+        "optuna.storages.(journal|_rdb|_grpc)",
     ),
-    Exemption.CACHE: ("functools._lru_cache_wrapper", "datasets", "evaluate", "torch._dynamo"),
+    Exemption.CACHE: (
+        "functools._lru_cache_wrapper", "weakref.ReferenceType", "datasets", "evaluate", "triton",
+        "torch.(_dynamo|_ops|storage)", "pybind11.*function_record.*",
+    ),
     Exemption.FRAMEWORK: (
-        "disttrain_(runtime|contract)", "accelerate", "deepspeed", "transformers.(trainer|training_args)",
-        ".*lightning.*(trainer|fabric.fabric|strategies|wrappers)", "torch.utils.hooks",
+        "disttrain_(runtime|contract)", "accelerate", "deepspeed", r"transformers.(trainer|training_args)\w*",
+        ".*lightning.*(trainer|loops|plugins|accelerators|strategies|wrappers|fabric.fabric)", "torch.utils.hooks",
         "torch.distributed.(_composable|device_mesh|fsdp|pipelining|tensor)",
     ),
 }  # fmt: skip
+SUMMARIES = {"tokenizers.Tokenizer": "get_vocab_size"}
+"""The classes of which only the result of one method must agree. Each call of a tokenizer sets its padding anew."""
 _PATTERNS = {reason: re.compile(rf"({'|'.join(rows)})(\.|$)") for reason, rows in _TABLE.items()}
 _MAX_MEMBERS = 512
 _MAX_CHILDREN = 64
 _NOT_SEARCHED = (type, types.ModuleType, types.FunctionType, nn.Module, Optimizer, Tensor, DataLoader, Dataset)
 
 
+@functools.cache
 def find_exemption_of_name(name: str) -> Exemption | None:
     """Return why the class or the function with a qualified name may differ, or None if it may not."""
+    package = name.partition(".")[0]
+    file = str(getattr(sys.modules.get(package), "__file__", None))
+    if is_user_module(package, file) and file.startswith(str(Path(sys.path[0], package).absolute())):
+        return None  # The script has a module of its own with a name such as `datasets` or `evaluate`.
     return next((reason for reason, pattern in _PATTERNS.items() if pattern.match(name)), None)
 
 
