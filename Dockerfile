@@ -174,15 +174,16 @@ RUN --mount=type=secret,id=packages --mount=type=secret,id=certificates \
 # It must work with every supported Python. Compiled modules have the version in their names, so they share a directory.
 # Only xxhash needs one for each version. obstore has one for 3.10, and one with the stable ABI for later versions.
 FROM python AS bundle-packages
-COPY dev/locks/bundle.txt dev/locks/bundle-remote.txt dev/locks/bundle-git.txt dev/locks/bundle-pip.txt /tmp/
+COPY dev/locks/bundle.txt dev/locks/bundle-remote.txt dev/locks/bundle-git.txt dev/locks/bundle-hub.txt \
+     dev/locks/bundle-pip.txt /tmp/
 WORKDIR /opt/bundle
 RUN --mount=type=secret,id=packages --mount=type=secret,id=certificates \
     if [ -f /run/secrets/packages ]; then . /run/secrets/packages; fi \
  && add() { uv pip install --quiet --no-deps --require-hashes --only-binary :all: --python-version "$1" \
       --python-platform "$(uname -m)-manylinux_2_28" --target "$2" --requirements "$3"; } \
  && add 3.10 packages /tmp/bundle.txt && add 3.10 /tmp/pip /tmp/bundle-pip.txt \
- && add 3.10 git /tmp/bundle-git.txt \
- && find packages git -name '*.cpython-*.so' -delete \
+ && add 3.10 git /tmp/bundle-git.txt && add 3.10 hub /tmp/bundle-hub.txt \
+ && find packages git hub -name '*.cpython-*.so' -delete \
  && sed -n '/^xxhash==/,/[^\\]$/p' /tmp/bundle.txt > /tmp/xxhash.txt \
  && for version in 3.10 3.11 3.12 3.13 3.14 3.15; do \
       add $version /tmp/$version /tmp/xxhash.txt && cp /tmp/$version/xxhash/*.so packages/xxhash || exit 1; done \
@@ -190,7 +191,7 @@ RUN --mount=type=secret,id=packages --mount=type=secret,id=certificates \
  && cp /tmp/remote/obstore/*.abi3.so remote/obstore \
  && (cd /tmp/pip && python -m zipfile --create /opt/bundle/pip.zip pip) \
  && install -D /bin/busybox bin/sh \
- && rm -rf packages/bin git/bin packages/.lock remote/.lock git/.lock /tmp/*
+ && rm -rf packages/bin git/bin hub/bin hub/hf_xet* packages/.lock remote/.lock git/.lock hub/.lock /tmp/*
 
 # ---------------------------------------------------------------- operator
 # The operator does not import the generated classes of the Kubernetes client, which would take most of the time to compile.

@@ -46,6 +46,7 @@ nav:
       - concepts.md
       - jobs.md
       - scripts.md
+      - inputs-and-outputs.md
       - checkpoints.md
       - recovery.md
       - update.md

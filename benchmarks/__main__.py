@@ -55,6 +55,7 @@ BENCHMARKS = {
     "operations": Benchmark("operations", "Each command, SDK call and dashboard view, against the usual tool"),
     "transfers": Benchmark("transfers", "Uploads and downloads, against kubectl cp", nodes=2),
     "partition": Benchmark("recovery.partition", "Fencing of a partitioned node", nodes=2),
+    "input-fetch": Benchmark("services.input_time", "The fetch of an input for four pods, against rclone in each"),
     "bucket-restore": Benchmark("services.restore_time", "A restore from a bucket, against one connection and rclone"),
     "services": Benchmark("services.lost_jobs", "Jobs that passing errors of a bucket and its tokens cost"),
     "rounding": Benchmark("recovery.rounding", "By how much the losses of two correct runs differ"),

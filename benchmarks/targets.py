@@ -31,6 +31,7 @@ SUMMARIES = {
     },
     "scale": {
         "transfer_time": "The slowest copy of 300 MB or 5,000 small files, to or from a volume",
+        "input_fetch_time": "An input of 2 GB for four pods, from a bucket with 40 MB/s for each connection",
         "pods_vs_jobset": "Creating the pods of many jobs",
         "large_job_recovery": "The operator's part of a recovery, with simulated workers",
     },

@@ -33,7 +33,7 @@ def update_uv_lock(options: list[str]) -> None:
 
 def update_bundle_locks(options: list[str]) -> None:
     """Lock the bundle's packages for the oldest Python of a user's image, which `uv.lock` does not cover."""
-    for group in ("bundle", "bundle-remote", "bundle-git", "bundle-pip"):
+    for group in ("bundle", "bundle-remote", "bundle-git", "bundle-hub", "bundle-pip"):
         command = [_UV, "pip", "compile", "--quiet", "--group", group, "--python-version", "3.10", "--generate-hashes",
                    "--no-header", "--no-annotate", "--no-config", "-o", f"dev/locks/{group}.txt", *options]  # fmt: skip
         subprocess.run(command, cwd=REPOSITORY, check=True)

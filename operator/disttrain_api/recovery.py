@@ -32,6 +32,8 @@ FailureReason = Literal[
     "StaleFile",
     "SourceError",
     "PackageError",
+    "InputError",
+    "OutputError",
 ]
 
 

@@ -9,6 +9,7 @@ from typing import Annotated, Literal
 
 from pydantic import ConfigDict, Field
 
+from disttrain_api.artifacts import UNIQUE_NAMES_RULE, UNIQUE_URIS_RULE, Input, Output
 from disttrain_api.pod import EnvVar, PodTemplate, Resources, Toleration, Volume, VolumeMount
 from disttrain_api.recovery import Recovery
 from disttrain_api.runtime import RuntimeRef
@@ -27,6 +28,7 @@ from disttrain_api.schema import (
 from disttrain_api.source import Pip, Source
 from disttrain_api.strategy import SCRIPT_RULES, Strategy
 from disttrain_contract import env
+from disttrain_contract.artifacts import MAX_ARTIFACTS
 from disttrain_contract.combinations import NO_REPLICAS, TOO_MANY_SERVERS
 from disttrain_contract.features import DISABLE_VARIABLE
 from disttrain_contract.preflight import DEFAULT_SLOWDOWN_FACTOR, DEFAULT_TIMEOUT_SECONDS
@@ -192,7 +194,7 @@ class CheckpointSpec(ApiModel):
         "IfUnfinished, the default, keeps them under another name and starts from step 0 if that job has succeeded, "
         "and otherwise acts as IfUnchanged. "
         "IfUnchanged continues from them if entrypoint or command, args, image, image digest, source, "
-        "pip and literal env values are the same, and otherwise fails with reason RunChanged. "
+        "pip, inputs and literal env values are the same, and otherwise fails with reason RunChanged. "
         "Always continues from them. "
         "Never keeps them and the program's own saves under another name, and starts from step 0. This field has no "
         "effect on recoveries of a running job.",
@@ -397,6 +399,16 @@ SPEC_RULES = (
         "spec.checkpoint.volume, for example {size: 10Gi}, or spec.checkpoint.remote.",
     ),
     Rule(
+        "!(has(self.inputs) || has(self.outputs)) || has(self.checkpoint)",
+        "spec.inputs and spec.outputs need a volume or a bucket for the job's files. Add spec.checkpoint.volume, for "
+        "example {size: 10Gi}, or spec.checkpoint.remote.",
+    ),
+    Rule(
+        "has(self.entrypoint) || !has(self.outputs) || self.outputs.all(o, !has(o.exportModel) || !o.exportModel)",
+        "exportModel applies only to a job with an entrypoint. Let the script save its model in a folder below "
+        "$(DISTTRAIN_JOB_DIR), and name that folder in path.",
+    ),
+    Rule(
         "has(self.image) || has(self.template) || has(self.runtimeRef)",
         "spec.image is required, unless spec.template or a runtime sets the image of the container trainer",
     ),
@@ -510,6 +522,20 @@ class DistTrainJobSpec(ApiModel):
         description="Python packages to add to those of the image. They are resolved and installed once per job, on "
         "the volume. Packages of the image that satisfy the requirements, such as torch, are not installed again. "
         "Requires spec.checkpoint. A change updates the job (see revision).",
+    )
+    inputs: list[Input] | None = Field(
+        None,
+        max_length=MAX_ARTIFACTS,
+        description="Models and datasets that are fetched before the program starts. The job's first pod fixes their "
+        "versions, and all jobs on a claim share one copy of each. Requires spec.checkpoint.",
+        json_schema_extra=immutable() | rules(UNIQUE_NAMES_RULE),
+    )
+    outputs: list[Output] | None = Field(
+        None,
+        max_length=MAX_ARTIFACTS,
+        description="Files that are stored in a bucket when the program has finished. The job succeeds only when they "
+        "are stored and verified, and repeats an upload that fails. Requires spec.checkpoint.",
+        json_schema_extra=editable_while_suspended() | rules(UNIQUE_NAMES_RULE, UNIQUE_URIS_RULE),
     )
     entrypoint: Annotated[str, Field(max_length=512, pattern=r"^[A-Za-z_][\w.]*:[A-Za-z_]\w*$")] | None = Field(
         None,

@@ -6,8 +6,10 @@ from typing import Annotated, Literal
 
 from pydantic import Field
 
+from disttrain_api.artifacts import InputStatus, OutputStatus
 from disttrain_api.runtime import RuntimeStatus
 from disttrain_api.schema import MAX_WORKERS, ApiModel
+from disttrain_contract.artifacts import MAX_ARTIFACTS
 
 Text = Annotated[str, Field(max_length=32768)]
 Time = Annotated[str, Field(json_schema_extra={"format": "date-time"})]
@@ -734,6 +736,12 @@ class DistTrainJobStatus(ApiModel):
     progress: ProgressStatus | None = Field(None, description="Training progress.")
     image: ImageStatus | None = Field(None, description="The image with which the job started.")
     source: SourceStatus | None = Field(None, description="The code that the job runs. Absent until it is unpacked.")
+    inputs: list[InputStatus] | None = Field(
+        None, max_length=MAX_ARTIFACTS, description="The versions of spec.inputs. Absent until they are fetched."
+    )
+    outputs: list[OutputStatus] | None = Field(
+        None, max_length=MAX_ARTIFACTS, description="The state of spec.outputs. Absent until the program has finished."
+    )
     revision: RevisionStatus | None = Field(None, description="The job's updates. Absent until it is admitted.")
     hold: HoldStatus | None = Field(
         None, description="Present while the job waits for an update, and if it fails then."

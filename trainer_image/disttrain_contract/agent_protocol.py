@@ -13,6 +13,7 @@ import json
 from dataclasses import dataclass, field, fields, replace
 from typing import Any
 
+from disttrain_contract.artifacts import InputVersion
 from disttrain_contract.compat import StrEnum
 from disttrain_contract.decode import build, parse_object
 from disttrain_contract.env import PipConfig, SourceConfig
@@ -72,12 +73,12 @@ class LaunchState:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Preparation:
-    """An agent's work to put the job's source and packages on the volume, or to get its caches from there."""
+    """An agent's work to put the job's source, packages and inputs on the volume, or to get its caches or outputs."""
 
     activity: str = ""
     """Empty while it waits for another pod to do the work."""
     is_blocked: bool = False
-    """It waits for a ConfigMap or a Secret that the user has to create."""
+    """It waits for something that the user has to provide, such as a ConfigMap, a Secret or access to a bucket."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -218,6 +219,7 @@ class Report:
     """Set if the driver says that one of the pod's GPUs is faulty, and the ranks have made no step since then."""
     preparation: Preparation | None = None
     """Set until the job's source and packages are ready. Such a pod cannot take an assignment."""
+    inputs: tuple[InputVersion, ...] = ()
     source: SourceVersion | None = None
     revision: int = 0
     """The `Revision.number` to which `source` belongs."""

@@ -8,10 +8,12 @@ from __future__ import annotations
 
 import json
 from collections.abc import Mapping
-from dataclasses import MISSING, asdict, dataclass, field, fields, is_dataclass
+from dataclasses import MISSING, asdict, dataclass, field, fields
 from typing import Any
 
+from disttrain_contract.artifacts import Artifact
 from disttrain_contract.compat import StrEnum
+from disttrain_contract.decode import build
 from disttrain_contract.features import DISABLE_VARIABLE
 from disttrain_contract.strategy import StrategyConfig, strategy_from_json
 
@@ -91,6 +93,14 @@ PACKAGES_PATH = PREFIX + "PACKAGES_PATH"
 """The site directories of `spec.pip`."""
 PACKAGES_PYTHON_PREFIX = PREFIX + "PACKAGES_PYTHON_PREFIX"
 """The `sys.prefix` of the environment that these directories extend."""
+INPUTS_DIR = PREFIX + "INPUTS_DIR"
+"""The folder with a link to each of `spec.inputs`: `paths.INPUTS`, except in a local run. Unset without inputs."""
+INPUTS_DIGEST = PREFIX + "INPUTS_DIGEST"
+INPUT_VERSIONS = PREFIX + "INPUT_VERSIONS"
+"""The agent sets this JSON list of `InputVersion`s for its reports, and INPUTS_DIGEST for the run record."""
+INPUT_STORE = PREFIX + "INPUT_STORE"
+ARTIFACT_SECRETS = PREFIX + "ARTIFACT_SECRETS"
+"""This variable and INPUT_STORE replace the mounts of the same names for an agent that runs outside a pod."""
 HOST_NETWORK = PREFIX + "HOST_NETWORK"
 """Set if the pod shares the network of its node."""
 LOCAL_IMAGE = "local"
@@ -235,6 +245,8 @@ class RunConfig:
     """The ranks' working directory, which may contain `$(NAME)`. None means the source or the image's WORKDIR."""
     source: SourceConfig | None = None
     pip: PipConfig | None = None
+    inputs: tuple[Artifact, ...] = ()
+    outputs: tuple[Artifact, ...] = ()
     processes_per_worker: int | None = None
     """None means one process per visible GPU, or one process if there is no GPU."""
     launch: str = LaunchMode.AUTO
@@ -298,7 +310,7 @@ class WorkerEnv:
         """Return the environment variables: one per field, with `run` encoded as JSON."""
         flat = asdict(self)
         del flat["run"]
-        run = json.dumps(_non_default_fields(self.run), sort_keys=True)
+        run = json.dumps(self.run, default=_non_default_fields, sort_keys=True)
         return {PREFIX + k.upper(): str(v) for k, v in flat.items()} | {RUN: run}
 
     @classmethod
@@ -318,13 +330,13 @@ class WorkerEnv:
 
 
 def _non_default_fields(config: Any) -> dict[str, Any]:
-    """Return the fields of a dataclass that differ from their defaults, recursively. This keeps pods readable."""
+    """Return the fields of a dataclass that differ from their defaults. This keeps pods readable."""
     values = {}
     for config_field in fields(config):
         value = getattr(config, config_field.name)
         factory = config_field.default_factory
         if value != (config_field.default if factory is MISSING else factory()):
-            values[config_field.name] = _non_default_fields(value) if is_dataclass(value) else value
+            values[config_field.name] = value
     return values
 
 
@@ -344,6 +356,8 @@ def run_from_json(text: str) -> RunConfig:
         raw["source"] = SourceConfig(**source)
     if (pip := raw.get("pip")) is not None:
         raw["pip"] = PipConfig(**pip | {"packages": tuple(pip.get("packages", ()))})
+    for name in ("inputs", "outputs"):
+        raw[name] = tuple(build(Artifact, each) for each in raw.get(name, ()))
     return RunConfig(**raw)
 
 

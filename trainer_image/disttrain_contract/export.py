@@ -12,8 +12,10 @@ import re
 import zipfile
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field
+from functools import partial
+from typing import NamedTuple
 
-from disttrain_contract.checkpoint_files import ELEMENT_BYTES, StoredTensor, encode_header
+from disttrain_contract.checkpoint_files import ELEMENT_BYTES, StoredCheckpoint, StoredTensor, encode_header
 
 PLAN_FILE = "export.zip"
 """The name of the plan among the static files of a checkpoint."""
@@ -78,6 +80,46 @@ class ExportPlan:
             )
         except (zipfile.BadZipFile, ValueError, KeyError, TypeError, AttributeError, RuntimeError) as error:
             raise ValueError(f"{PLAN_FILE} cannot be read ({error})") from error
+
+
+class ExportedFile(NamedTuple):
+    """One file of an export: about its size, a function that yields its bytes, and the files that this one reads."""
+
+    size: int
+    read: Callable[[], Iterator[bytes | bytearray]]
+    sources: frozenset[str] = frozenset()
+
+
+def list_task_files(checkpoint: StoredCheckpoint, *, with_base: bool) -> tuple[dict[str, ExportedFile], list[str]]:
+    """Return the export of a `Task` by path, and its warnings. It has no files if the state has no model.
+
+    Without a plan, the whole state dict goes into one file. The caller must check the paths. Raises ValueError.
+    """
+    if not (stored := checkpoint.list_tensors()):
+        return {}, []
+    data = checkpoint.read_static_file(PLAN_FILE)
+    plan = ExportPlan() if data is None else ExportPlan.decode(data)
+    weights = plan.weights or {MODEL_WEIGHTS: {name: name for name in stored}}
+    files: dict[str, ExportedFile] = {}
+
+    def is_wanted(path: str) -> bool:
+        return with_base or plan.needs_base or not path.startswith(BASE_FOLDER)
+
+    def encode(tensors: Mapping[str, StoredTensor]) -> Iterator[bytes | bytearray]:
+        return encode_safetensors(tensors, lambda name: checkpoint.read_tensor(tensors[name]))
+
+    def read_plan_file(path: str) -> Iterator[bytes]:
+        yield plan.files[path]
+
+    for path in filter(is_wanted, weights):
+        if missing := sorted(set(weights[path].values()) - stored.keys()):
+            raise ValueError(f"it has no tensor {missing[0]}")
+        tensors = {remove_wrapper_names(name): stored[source] for name, source in weights[path].items()}
+        sources = frozenset(name for tensor in tensors.values() for name in tensor.files)
+        files[path] = ExportedFile(sum(each.nbytes for each in tensors.values()), partial(encode, tensors), sources)
+    for path in filter(is_wanted, plan.files):
+        files[path] = ExportedFile(len(plan.files[path]), partial(read_plan_file, path))
+    return files, plan.warnings
 
 
 def remove_wrapper_names(name: str) -> str:

@@ -64,11 +64,16 @@ class FailureClass(StrEnum):
     """`spec.source` cannot be fetched or unpacked. Never retried."""
     PACKAGES = "PackageError"
     """`spec.pip` cannot be installed. Never retried."""
+    INPUT = "InputError"
+    """One of `spec.inputs` cannot be fetched. Never retried."""
+    OUTPUT = "OutputError"
+    """The destination of one of `spec.outputs` is unusable. Never retried."""
 
 
 NEVER_RETRIED = frozenset({
     FailureClass.ENTRYPOINT, FailureClass.UNUSABLE_IMAGE, FailureClass.PATH_NOT_WRITABLE, FailureClass.SOURCE,
     FailureClass.PACKAGES, FailureClass.INEXACT, FailureClass.VOLUME_FULL, FailureClass.STALE_FILE,
+    FailureClass.INPUT, FailureClass.OUTPUT,
 })  # fmt: skip
 """Failures that only a change to the job can fix. They fail the job unless a recovery rule says otherwise."""
 NEVER_CHARGED = frozenset({FailureClass.NODE, FailureClass.POD, FailureClass.REMOTE_OUTAGE, FailureClass.STRAGGLER})

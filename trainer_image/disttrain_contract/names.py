@@ -7,11 +7,13 @@ CONTAINER = "trainer"
 INIT_CONTAINER = "install-disttrain"
 TOKEN_AUDIENCE = "disttrain.dev/operator"
 STREAM_PATH = "/v1/stream"
+UPLOAD_INDEX = 9999
+"""The worker index of the pod that stores `spec.outputs`. No worker or standby has one that high."""
 
 
 def pod_name(job: str, worker_index: int) -> str:
     """Return the name of a worker pod, for example `mnist-2` for worker 2 of job `mnist`."""
-    return f"{job}-{worker_index}"
+    return f"{job}-upload" if worker_index == UPLOAD_INDEX else f"{job}-{worker_index}"
 
 
 def service_name(job: str) -> str:

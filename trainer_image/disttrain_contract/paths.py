@@ -23,6 +23,15 @@ BUNDLE_PYTHON = BUNDLE / "bin/python"
 """Runs the agent's interpreter with the runtime on its import path, for `kubectl exec`."""
 SOURCE_MOUNT = PurePosixPath("/var/run/disttrain-source")
 """The ConfigMap of `spec.source.configMap`, or the Secret of `spec.source.git`."""
+INPUTS = PurePosixPath("/inputs")
+"""Has a link into READ_ONLY_INPUT_STORE for each of `spec.inputs`."""
+INPUT_COPIES = ".disttrain-inputs"
+"""The folder beside the jobs' directories that has the copies of their inputs."""
+INPUT_STORE = PurePosixPath("/var/run/disttrain-inputs/writable")
+READ_ONLY_INPUT_STORE = INPUT_STORE.with_name("read-only")
+"""Two mounts of INPUT_COPIES. The program gets this one, so that no mistake of one job changes the data of another."""
+ARTIFACT_SECRETS = PurePosixPath("/var/run/disttrain-secrets")
+"""Has a folder for each Secret of `spec.inputs` and `spec.outputs`."""
 SHARED_MEMORY = PurePosixPath("/dev/shm")
 TERMINATION_LOG = PurePosixPath("/dev/termination-log")
 TERMINATION_LOG_BYTES = 1536

@@ -8,6 +8,7 @@ from dataclasses import fields, replace
 from typing import Any
 
 from disttrain_contract.agent_protocol import Report, SourceVersion
+from disttrain_contract.artifacts import MAX_ARTIFACTS
 from disttrain_contract.decode import build, parse_object
 from disttrain_contract.input_wait import truncate_input_wait
 from disttrain_contract.messages import (
@@ -124,6 +125,11 @@ def _truncate_agent_errors(report: Report) -> Report:
     if (source := report.source) is not None:
         source = SourceVersion(digest=source.digest[:MAX_DIGEST], commit=source.commit[:MAX_DIGEST])
         report = replace(report, source=source)
+    inputs = tuple(
+        replace(each, name=each.name[:63], digest=each.digest[:MAX_DIGEST], commit=each.commit[:MAX_DIGEST])
+        for each in report.inputs[:MAX_ARTIFACTS]
+    )
+    report = replace(report, inputs=inputs)
     if (transfer := report.transfer) is not None:
         report = replace(report, transfer=replace(transfer, key=transfer.key[:MAX_DIGEST]))
     if (preflight := report.preflight) is not None:
@@ -186,7 +192,7 @@ def encode_within(report: Report, limit: int) -> str:
 def _shrink_report(report: Report) -> Iterator[Report]:
     """Yield the report, followed by progressively smaller versions of it."""
     yield report
-    report = replace(report, rank_times=(), input_wait=None)
+    report = replace(report, rank_times=(), input_wait=None, inputs=())
     report = replace(report, progress=report.progress and replace(report.progress, step_times=()))
     yield report
     if report.pause is not None:

@@ -23,6 +23,8 @@ MAX_RECORD_BYTES = 8 * 1024 * 1024
 """Larger than any record that a valid spec can produce."""
 REVISION_SEPARATOR = "#"
 _CONCEALED = re.compile(r"#[0-9a-f]{16}:[0-9a-f]{16}$")
+_INPUTS = "spec.inputs"
+"""A new field would change the digests of the records that checkpoints hold."""
 _MAX_VALUE_CHARS = 90
 _MAX_DIFFERENCE_CHARS = 520
 """Failure messages are truncated at 1000 characters, and the advice at their end must survive."""
@@ -41,7 +43,7 @@ class RunRecord:
     image_digest: str = ""
     """Empty if the kubelet did not report one."""
     env_hashes: Mapping[str, str] = field(default_factory=dict)
-    """The hash of each literal `spec.env` value, by variable name."""
+    """The hash of each literal `spec.env` value, by variable name, and under `_INPUTS` that of `spec.inputs`."""
     source_digest: str = ""
     """Empty without `spec.source`."""
     packages_digest: str = ""
@@ -75,13 +77,14 @@ def restore_job_path(text: str, environment: Mapping[str, str]) -> str:
 
 def build_record(job_uid: str, run: RunConfig, env: Mapping[str, str]) -> RunRecord:
     """Describe the run of a job from its configuration and the environment of a rank."""
+    inputs = {_INPUTS: digest} if (digest := env.get(contract.INPUTS_DIGEST)) else {}
     return RunRecord(
         job_uid=job_uid,
         entrypoint=run.entrypoint or shlex.join(restore_job_path(word, env) for word in run.command),
         args=tuple(restore_job_path(word, env) for word in run.args),
         image=env.get(contract.IMAGE, ""),
         image_digest=env.get(contract.IMAGE_DIGEST, ""),
-        env_hashes=json.loads(env.get(contract.ENV_HASHES, "{}")),
+        env_hashes=json.loads(env.get(contract.ENV_HASHES, "{}")) | inputs,
         source_digest=env.get(contract.SOURCE_DIGEST, ""),
         packages_digest=env.get(contract.PACKAGES_DIGEST, ""),
         strategy="" if run.entrypoint else _describe_strategy(run.strategy),
@@ -171,7 +174,8 @@ def list_differences(old: RunRecord, new: RunRecord) -> Iterator[str]:
         before = old.env_hashes.get(name)
         after = new.env_hashes.get(name)
         if before != after:
-            yield f"env {name} was {'added' if before is None else 'removed' if after is None else 'changed'}"
+            change = "added" if before is None else "removed" if after is None else "changed"
+            yield "the files of spec.inputs have changed" if name == _INPUTS else f"env {name} was {change}"
 
 
 def describe_differences(old: RunRecord, new: RunRecord, limit: int = _MAX_DIFFERENCE_CHARS) -> str:

@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Any
 
 from disttrain.local import mount_paths
-from disttrain.local.directory import get_source_mount, get_volumes_path
+from disttrain.local.directory import get_artifact_secrets, get_input_links, get_source_mount, get_volumes_path
 from disttrain.local.mount_paths import POD_JOB_DIR, PathReplacer
 from disttrain.sdk.check import check
 from disttrain.sdk.errors import BadInput
@@ -94,6 +94,7 @@ def adapt_job(
             notices.append(f"each worker has its own temporary ${JOB_DIR}, whose files are uploaded to {url}")
             if not spec.get("source") and not spec.get("workingDir"):
                 notices.append("files that are saved to relative paths stay in the current directory")
+    moved |= {str(paths.INPUTS): get_input_links(named_dir)} if spec.get("inputs") else {}
     for entry, volume in template.list_mounts(spec):
         if not volume:
             raise BadInput(f"spec.volumeMounts refers to the volume {entry['name']}, which is not in spec.volumes")
@@ -122,9 +123,10 @@ def adapt_job(
         del spec["workingDir"]
         default = "the copy of spec.source" if spec.get("source") else "the current directory"
         notices.append(f"spec.workingDir {working_dir} does not exist here, so {default} is used")
+    spec, secrets = _provide_artifact_secrets(spec, sources, get_artifact_secrets(output_dir), notices)
     return LocalJob(
         manifest=job | {"spec": spec},
-        files=files | _list_source_files(spec.get("source") or {}, sources, get_source_mount(output_dir)),
+        files=files | secrets | _list_source_files(spec.get("source") or {}, sources, get_source_mount(output_dir)),
         referenced_env=dict(_resolve_references(spec, sources, environment)),
         notices=tuple(notices),
         link=link,
@@ -210,6 +212,24 @@ def _list_source_files(
             hint=f"add the {kind} to the file as another YAML document",
         )
     return {mount / key: content for key, content in data.items()}
+
+
+def _provide_artifact_secrets(
+    spec: Manifest, sources: Mapping[tuple[str, str], dict[str, bytes]], mount: Path, notices: list[str]
+) -> tuple[Manifest, dict[Path, bytes]]:
+    """Return the files of the Secrets of the inputs and outputs, and the spec without those that the file lacks."""
+    files: dict[Path, bytes] = {}
+
+    def provide(artifact: Manifest) -> Manifest:
+        name = artifact.get("secretRef", {}).get("name")
+        if data := sources.get(("Secret", name)):
+            files.update({mount / name / key: content for key, content in data.items()})
+            return artifact
+        if name:
+            notices.append(f"Secret {name} is not in the job's file, so {artifact['name']} uses your own credentials")
+        return {key: value for key, value in artifact.items() if key != "secretRef"}
+
+    return spec | {key: list(map(provide, spec[key])) for key in ("inputs", "outputs") if spec.get(key)}, files
 
 
 def _is_available(directory: str, output_dir: Path, exists: Callable[[Path], bool]) -> bool:

@@ -219,6 +219,21 @@ def get_pod_mount(output_dir: Path, pod_name: str) -> Path:
     return get_volumes_path(output_dir) / ".pods" / pod_name
 
 
+def get_artifact_secrets(output_dir: Path) -> Path:
+    """Return the directory that contains the Secrets of `spec.inputs` and `spec.outputs` during the run."""
+    return get_volumes_path(output_dir) / ".secrets"
+
+
+def get_input_links(output_dir: Path) -> Path:
+    """Return the directory that replaces /inputs. It stays, because a saved adapter names its base model by path."""
+    return output_dir / STATE / "inputs"
+
+
+def get_input_store(output_dir: Path) -> Path:
+    """Return the directory with the copies of the inputs. The runs in the default place share one."""
+    return (output_dir.parent if output_dir.parent.name == DEFAULT_PARENT.name else output_dir) / paths.INPUT_COPIES
+
+
 def get_source_mount(output_dir: Path) -> Path:
     """Return the directory that contains the ConfigMap or the Secret of `spec.source` during the run."""
     return get_volumes_path(output_dir) / ".source"

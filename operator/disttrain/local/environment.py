@@ -14,7 +14,13 @@ from pathlib import Path
 from typing import Any
 
 from disttrain.local.adapt import LocalJob
-from disttrain.local.directory import get_pod_mount, get_source_mount
+from disttrain.local.directory import (
+    get_artifact_secrets,
+    get_input_links,
+    get_input_store,
+    get_pod_mount,
+    get_source_mount,
+)
 from disttrain.sdk.errors import BadInput
 from disttrain_contract import env, labels, names
 from disttrain_operator.manifests.run import HOME_ENV
@@ -75,6 +81,9 @@ class WorkerEnvironment:
             result[env.FIRST_JOB_DIR] = str(self.first_output_dir)
         if spec.get("source"):
             result[env.SOURCE_MOUNT] = str(get_source_mount(self.output_dir))
+        if spec.get("inputs") or spec.get("outputs"):
+            result[env.ARTIFACT_SECRETS] = str(get_artifact_secrets(self.output_dir))
+            result[env.INPUT_STORE] = str(get_input_store(self.output_dir))
         for name, directory in self.prefixes.items():
             result[name] = os.pathsep.join(filter(None, (str(directory), result.get(name))))
         return result
@@ -96,6 +105,7 @@ class WorkerEnvironment:
             env.PREFIX + "CHECKPOINT_MOUNT": str(mount),
             env.PREFIX + "JOB": self.output_dir.name,
             env.JOB_DIR: str(mount / self.output_dir.name),
+            env.INPUTS_DIR: str(get_input_links(self.job.link or self.output_dir)),
         }
 
     def _uses_all_cores(self, name: str) -> bool:

@@ -192,7 +192,8 @@ class Kubelet:
     def has_room(self, pod: Manifest) -> bool:
         """Return whether a pod is one of those among which the GPUs are divided, or needs none."""
         gpus = self._launcher.environment.gpus
-        return not gpus or int(pod["metadata"]["labels"][labels.WORKER_INDEX]) < len(gpus)
+        index = int(pod["metadata"]["labels"][labels.WORKER_INDEX])
+        return not gpus or index < len(gpus) or index == names.UPLOAD_INDEX
 
     def start(self, pod: Manifest) -> Manifest:
         """Start a pod, which must have a UID, and return its status."""

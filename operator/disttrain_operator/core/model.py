@@ -17,6 +17,7 @@ from math import inf
 from types import MappingProxyType
 
 from disttrain_contract.agent_protocol import AgentState, Report, SourceVersion
+from disttrain_contract.artifacts import InputVersion
 from disttrain_contract.env import RunConfig
 from disttrain_contract.failures import FailureClass
 from disttrain_contract.messages import Checkpoint, Instrumentation, Progress, RecoveryMode, SnapshotReport, Training
@@ -671,6 +672,15 @@ class Hold:
     message: str = ""
 
 
+@dataclass(frozen=True, slots=True)
+class OutputState:
+    """One of `spec.outputs`, and whether it is stored and verified."""
+
+    name: str
+    storage_uri: str
+    stored: bool = False
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Status:
     """The job's status, which contains all state that must survive a crash of the operator."""
@@ -750,6 +760,9 @@ class Status:
     image: ImageVersion | None = None
     source: SourceVersion | None = None
     """The version of `spec.source` that the job runs. None until an agent has reported it."""
+    inputs: tuple[InputVersion, ...] = ()
+    outputs: tuple[OutputState, ...] = ()
+    """Empty until the program has finished. See `lifecycle.upload`."""
     revision: RevisionState | None = None
     hold: Hold | None = None
     runtime: Runtime | None = None

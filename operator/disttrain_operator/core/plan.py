@@ -9,7 +9,7 @@ priority. A typical job goes through them like this:
    sends each one its group rank and the rendezvous address, and they start their ranks.
 3. When a member fails, `_handle_failures` finds the root cause, and `restart` records the next incarnation or fails
    the job. Step 2 then replaces dead pods and forms the new group. Healthy pods are reused.
-4. When all members have finished, `finish` judges the result and later cleans up.
+4. When all members have finished, `upload` stores any outputs, and `finish` judges the result and later cleans up.
 
 Intent is recorded first. A plan that starts a new incarnation or ends the job has no actions; it only changes the
 status and requeues the job. The next plan acts on the written status. The operator can therefore crash at any point
@@ -52,6 +52,7 @@ from disttrain_operator.core.lifecycle import (
     refusal,
     runtime,
     startup,
+    upload,
     waiting,
 )
 from disttrain_operator.core.model import ObservedJob, Pod, Status
@@ -145,7 +146,8 @@ def _decide(observed: ObservedJob, now: datetime) -> Plan:
         return decision
     if status.incarnation == 0:
         return _admit(observed, now)
-    decision = hold.fail_if_expired(observed, now) or queueing.wait_for_admission(observed, status, now)
+    decision = hold.fail_if_expired(observed, now) or _store_outputs(observed, now)
+    decision = decision or queueing.wait_for_admission(observed, status, now)
     if (decision := decision or _resume(observed, now)) is not None:
         return decision
     if (deadline := timing.active_deadline(job)) is not None and deadline <= now:
@@ -162,6 +164,11 @@ def _decide(observed: ObservedJob, now: datetime) -> Plan:
         or upgrade.replace_older_pods(observed, now)
         or _reconcile_group(observed, now)
     )
+
+
+def _store_outputs(observed: ObservedJob, now: datetime) -> Plan | None:
+    """Continue with a job whose program has finished, which needs no quota. Return None for any other job."""
+    return (_resume(observed, now) or upload.reconcile(observed, now)) if observed.job.status.outputs else None
 
 
 def _resume(observed: ObservedJob, now: datetime) -> Plan | None:
@@ -255,7 +262,7 @@ def _reconcile_group(observed: ObservedJob, now: datetime, *, observe_only: bool
     status = gang.update_timeout(observed, update_conditions(observed, status, now), now)
 
     if len(status.finished) == len(member_indices(job)):
-        return finish.conclude(observed, exactness.update_exactness(observed, status, now), now)
+        return upload.begin_or_conclude(observed, exactness.update_exactness(observed, status, now), now)
     wait = replacement.Wait() if observe_only else replacement.advance(observed, status, now)
     if isinstance(wait, Plan):
         return wait

@@ -18,7 +18,7 @@ from disttrain_contract import env, labels, names, paths
 from disttrain_operator.core.admission import is_kept_on_one_node
 from disttrain_operator.core.model import GangScheduler, Job
 from disttrain_operator.core.workers.rank_label import has_rank_zero
-from disttrain_operator.manifests import quantity, raw
+from disttrain_operator.manifests import artifacts, quantity, raw
 from disttrain_operator.manifests.edit_mounts import add_no_edit_mounts
 from disttrain_operator.manifests.errors import SpecError
 from disttrain_operator.manifests.job_folder import mount_job_folder
@@ -104,6 +104,8 @@ def build_pod(job: Job, index: int, incarnation: int, endpoint: AgentEndpoint, a
     """
     name = names.pod_name(job.name, index)
     template = build_template(job, endpoint, index, avoid)
+    if index == names.UPLOAD_INDEX:
+        template["spec"] = artifacts.reduce_to_upload(template["spec"])
     metadata = template["metadata"]
     pod_labels = metadata["labels"] | {labels.WORKER_INDEX: str(index), labels.INCARNATION: str(incarnation)}
     return {
@@ -149,7 +151,7 @@ def build_template(job: Job, endpoint: AgentEndpoint, index: int = 0, avoid: Seq
             "labels": {**job.labels, **job.template.labels, **child_labels(job), labels.COMPONENT: "worker"},
             "annotations": {"kubectl.kubernetes.io/default-container": names.CONTAINER, **job.template.annotations},
         },
-        "spec": mount_job_folder(job, _build_pod_spec(job, index, endpoint, avoid)),
+        "spec": artifacts.create_input_store(job, mount_job_folder(job, _build_pod_spec(job, index, endpoint, avoid))),
     }
 
 
@@ -342,7 +344,10 @@ def _build_init_container(
     """
     uses_git = job.run.source is not None and job.run.source.repository
     parts = ["bin", "lib", "packages", "tools", "pip.zip"]
-    parts += [*(["remote"] if job.run.checkpoint.remote else []), *(["git"] if uses_git else [])]
+    transfers = (*job.run.inputs, *job.run.outputs)
+    uses_bucket = job.run.checkpoint.remote or not all(each.is_on_hub for each in transfers)
+    parts += [*(["remote"] if uses_bucket else []), *(["git"] if uses_git else [])]
+    parts += ["hub"] if any(each.is_on_hub for each in transfers) else []
     container: Manifest = {
         "name": names.INIT_CONTAINER,
         "image": image.name,
@@ -456,6 +461,7 @@ def _list_runtime_volumes(job: Job) -> Iterator[Manifest]:
         yield {"name": "checkpoints", "emptyDir": {}}
     if (source := _build_source_volume(job)) is not None:
         yield source
+    yield from (volume for volume, _ in artifacts.list_secrets(job))
     yield {"name": "disttrain", "emptyDir": {}}
     yield {"name": "scratch", "emptyDir": {}}
     yield {"name": "shared-memory", "emptyDir": {"medium": "Memory", "sizeLimit": shared_memory_size(job)}}
@@ -485,6 +491,8 @@ def _list_runtime_mounts(job: Job, user_mounts: Set[str]) -> Iterator[Manifest]:
         yield {"name": "checkpoints", "mountPath": str(paths.CHECKPOINT_MOUNT)}
     if _build_source_volume(job) is not None:
         yield {"name": SOURCE_VOLUME, "mountPath": str(paths.SOURCE_MOUNT), "readOnly": True}
+    yield from (mount for _, mount in artifacts.list_secrets(job))
+    yield from artifacts.list_input_mounts(job)
     yield {"name": "disttrain", "mountPath": str(paths.BUNDLE)}
     yield {"name": "scratch", "mountPath": str(paths.SCRATCH)}
     yield {"name": "scratch", "mountPath": TMP, "subPath": "tmp"}

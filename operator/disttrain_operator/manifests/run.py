@@ -62,6 +62,8 @@ def container_env(job: Job, pod_name: str, index: int, *, operator_url: str, ope
     if job.spec.has_storage:  # It precedes spec.env, so that values there can refer to `$(DISTTRAIN_JOB_DIR)`.
         fixed[env.JOB_DIR] = _literal(env.JOB_DIR, str(paths.job_dir(paths.CHECKPOINT_MOUNT, job.name)))
         fixed |= {name: _literal(name, value) for name, value in _build_record_env(job).items()}
+    if job.run.inputs:
+        fixed[env.INPUTS_DIR] = _literal(env.INPUTS_DIR, str(paths.INPUTS))
     if job.template.spec.get("hostNetwork"):
         fixed[env.HOST_NETWORK] = _literal(env.HOST_NETWORK, "1")
     if job.main_metric:

@@ -13,12 +13,14 @@ from typing import Annotated, Any, Literal, Union, get_args, get_origin
 
 from pydantic import ValidationError
 
+from disttrain_api.artifacts import Input, Output
 from disttrain_api.recovery import RecoveryRule
 from disttrain_api.schema import MAX_SECONDS, MAX_WORKERS, ApiModel
 from disttrain_api.source import Source
 from disttrain_api.spec import CheckpointSpec, CheckpointVolume, DistTrainJobSpec, Evaluation
 from disttrain_api.strategy import Strategy
 from disttrain_contract import env, names
+from disttrain_contract.artifacts import Artifact
 from disttrain_contract.failures import FailureClass
 from disttrain_contract.launch_line import count_line_processes
 from disttrain_contract.strategy import ALL_REDUCE, StrategyConfig, strategy_from_json
@@ -160,6 +162,11 @@ def build_run_config(spec: DistTrainJobSpec, raw_spec: Raw, job: Job) -> env.Run
         working_dir=spec.working_dir,
         source=_convert_source(spec.source) if spec.source else None,
         pip=pip,
+        inputs=tuple(_convert_artifact(each, revision=each.revision or "") for each in spec.inputs or ()),
+        outputs=tuple(
+            _convert_artifact(each, path=(each.path or "").rstrip("/"), overwrite=bool(each.overwrite))
+            for each in spec.outputs or ()
+        ),
         processes_per_worker=job.spec.processes,
         launch=spec.launch or env.LaunchMode.AUTO,
         independent_workers=bool(spec.independent_workers),
@@ -178,6 +185,17 @@ def build_run_config(spec: DistTrainJobSpec, raw_spec: Raw, job: Job) -> env.Run
         instrumentation=spec.instrumentation or env.InstrumentationLevel.FULL,
         log_format=spec.log_format or env.LogFormat.RANKED,
         fails_on_non_finite=job.spec.has_rule_for(FailureClass.NON_FINITE),
+    )
+
+
+def _convert_artifact(artifact: Input | Output, **fields: Any) -> Artifact:
+    return Artifact(
+        name=artifact.name or "",
+        uri=(artifact.storage_uri or "").rstrip("/"),
+        secret=(artifact.secret_ref.name or "") if artifact.secret_ref else "",
+        include=tuple(artifact.include or ()),
+        exclude=tuple(artifact.exclude or ()),
+        **fields,
     )
 
 

@@ -184,7 +184,10 @@ class _Handler(BaseHTTPRequestHandler):
         if (data := bucket.objects.get(key)) is None:
             self.send_error_code(404, "NoSuchKey")
             return
-        view, headers = memoryview(data), {"Last-Modified": formatdate(0, usegmt=True)}
+        if self.headers.get("If-Match", _make_etag(data)) != _make_etag(data):
+            self.send_error_code(412, "PreconditionFailed")
+            return
+        view, headers = memoryview(data), {"Last-Modified": formatdate(0, usegmt=True), "ETag": _make_etag(data)}
         if match := re.fullmatch(r"bytes=(\d+)-(\d*)", self.headers.get("Range", "")):
             start = int(match[1])
             view = view[start : int(match[2] or len(data)) + 1]
@@ -221,6 +224,7 @@ class _Handler(BaseHTTPRequestHandler):
                 folders.add(_tag("CommonPrefixes", _tag("Prefix", escape(f"{prefix}{first}/"))))
             elif key.startswith(prefix) and key in bucket.objects:
                 fields = {"Key": escape(key), "Size": len(bucket.objects[key]), "LastModified": "1970-01-01T00:00:00Z"}
+                fields["ETag"] = _make_etag(bucket.objects[key])
                 files.append(_tag("Contents", *(_tag(name, value) for name, value in fields.items())))
         return 200, _tag("ListBucketResult", *files, *sorted(folders))
 
@@ -249,6 +253,10 @@ class _Handler(BaseHTTPRequestHandler):
         bucket.objects[key] = body
         bucket.folders.add(f"{key.rpartition('/')[0]}/")
         return 200, _tag("Result", _tag("ETag", "tag")) if "uploadId" in query else ""
+
+
+def _make_etag(data):
+    return f'"v{hash(data)}"'  # Python caches the hash of bytes, and that of a mapping is its identity.
 
 
 def _tag(name, *contents):

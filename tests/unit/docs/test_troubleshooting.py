@@ -12,7 +12,7 @@ from pathlib import Path
 
 from disttrain_contract.failures import FailureClass
 from disttrain_contract.messages import LOST_OUTPUT_REASONS, RESULT_NOT_STORED
-from disttrain_operator.core.conditions import UPDATING, ConditionType, WarningType
+from disttrain_operator.core.conditions import UPDATING, UPLOAD_BLOCKED, UPLOADING, ConditionType, WarningType
 from support.documentation import DOCS, ROOT
 
 OPERATOR = ROOT / "operator" / "disttrain_operator"
@@ -65,7 +65,7 @@ def find_names(path: Path) -> set[str]:
 
 def test_page_lists_exactly_the_reasons_in_the_source() -> None:
     reasons = (set().union(*map(find_names, SOURCES)) - NOT_REASONS) | set(FailureClass) | KUBELET_REASONS
-    reasons |= {*LOST_OUTPUT_REASONS, RESULT_NOT_STORED, UPDATING}
+    reasons |= {*LOST_OUTPUT_REASONS, RESULT_NOT_STORED, UPDATING, UPLOADING, UPLOAD_BLOCKED}
     first_cells = re.findall(r"^\| (`.*?) \|", (DOCS / "troubleshooting.md").read_text(), re.MULTILINE)
     documented = {name for cell in first_cells for name in re.findall(r"`(\w+)`", cell)}
     missing, obsolete = sorted(reasons - documented), sorted(documented - reasons)

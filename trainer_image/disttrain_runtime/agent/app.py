@@ -17,8 +17,10 @@ from typing import TYPE_CHECKING
 
 from disttrain_contract import paths
 from disttrain_contract.agent_protocol import AgentState, Assignment, Membership, Report
+from disttrain_contract.artifacts import decode_versions
 from disttrain_contract.env import (
     HOST_NETWORK,
+    INPUT_VERSIONS,
     TERMINATION_LOG,
     TOKEN_FILE,
     WorkerEnv,
@@ -132,6 +134,7 @@ class App:
             standalone=not worker.operator_url,
             needs_files=self._storage.needs_files,
         )
+        self._inputs = decode_versions(environment.get(INPUT_VERSIONS, "[]"))
         self._runs_task = worker.run.entrypoint is not None
         self._agent = sm.AgentSnapshot()
         self._rank_reports = RankReports()
@@ -206,7 +209,9 @@ class App:
         report = replace(report, has_snapshot=self._snapshot_memory.has_snapshot, launch=self._command.state)
         report = replace(report, is_importing=self._starter.is_importing)
         report = replace(report, snapshot_port=self._transfers.port, transfer=self._transfers.result)
-        report = replace(report, preflight=self._preflight.report, previous_step=self._previous_step)
+        report = replace(
+            report, inputs=self._inputs, preflight=self._preflight.report, previous_step=self._previous_step
+        )
         report = replace(report, stored_step=self._starter.evictor.stored_step, device_fault=self._gpu_health.fault)
         report = self._storage.complete_report(report)
         if self._activity is not None:

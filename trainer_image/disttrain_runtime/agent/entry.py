@@ -15,6 +15,7 @@ from disttrain_contract.agent_protocol import Report
 from disttrain_contract.env import LogFormat, WorkerEnv
 from disttrain_contract.exits import ExitCode
 from disttrain_contract.features import DISABLE_VARIABLE, describe_mistake
+from disttrain_contract.names import UPLOAD_INDEX
 from disttrain_runtime.agent.app import App, PodPaths
 from disttrain_runtime.agent.launching.launch import build_rank_command
 from disttrain_runtime.agent.launching.working_directory import enter_working_directory
@@ -53,6 +54,8 @@ def run_agent(environment: Mapping[str, str], pod_paths: PodPaths, early_signals
             if isinstance(prepared, Report):
                 write_termination_message(prepared, pod_paths.termination_log)
                 return prepared.failure.exit_code if prepared.failure is not None else ExitCode.STOPPED
+            if worker.worker_index == UPLOAD_INDEX:
+                return ExitCode.DONE
             environment = prepared
         enter_working_directory(worker, environment)
     except (LookupError, TypeError, ValueError) as error:
@@ -63,10 +66,10 @@ def run_agent(environment: Mapping[str, str], pod_paths: PodPaths, early_signals
 
 
 def _needs_preparation(worker: WorkerEnv) -> bool:
-    """Return whether the job's directory must get a source or packages, or may have saves that must be set aside."""
+    """Return whether the job's directory must get files or has outputs, or may have saves that must be set aside."""
     run = worker.run
     sets_saves_aside = bool(worker.checkpoint_mount) and run.checkpoint.sets_aside_earlier_saves
-    return run.source is not None or run.pip is not None or sets_saves_aside
+    return run.source is not None or run.pip is not None or bool(run.inputs or run.outputs) or sets_saves_aside
 
 
 async def _run_app(

@@ -7,6 +7,7 @@ An init container copies the bundle from the operator's image into the pod:
     packages/   the runtime's dependencies (see `packages`)
     remote/     obstore and CA certificates, if the job uses remote storage
     git/        Dulwich and its dependencies, if the job's source is a git repository
+    hub/        huggingface_hub and its dependencies, if the job has an input on the Hub
     tools/      a `pip` command for images that have none
 
 The files outside this package are in trainer_image/bundle, and the Dockerfile assembles them.

@@ -57,6 +57,11 @@ def prefer_bundled_git() -> None:
     _prefer_directory("git")
 
 
+def prefer_bundled_hub() -> None:
+    """Use the bundled huggingface_hub and its dependencies. Only the process that fetches an input calls this."""
+    _prefer_directory("hub")
+
+
 def _prefer_directory(name: str) -> None:
     if IS_BUNDLED and (directory := os.path.join(ROOT, name)) not in sys.path:
         sys.path.insert(0, directory)

@@ -198,6 +198,12 @@ spec:
             - message: 'spec.pip needs a volume or a bucket, because the packages are installed in the job directory. Add
                 spec.checkpoint.volume, for example {size: 10Gi}, or spec.checkpoint.remote.'
               rule: '!has(self.pip) || has(self.checkpoint)'
+            - message: 'spec.inputs and spec.outputs need a volume or a bucket for the job''s files. Add spec.checkpoint.volume,
+                for example {size: 10Gi}, or spec.checkpoint.remote.'
+              rule: '!(has(self.inputs) || has(self.outputs)) || has(self.checkpoint)'
+            - message: exportModel applies only to a job with an entrypoint. Let the script save its model in a folder below
+                $(DISTTRAIN_JOB_DIR), and name that folder in path.
+              rule: has(self.entrypoint) || !has(self.outputs) || self.outputs.all(o, !has(o.exportModel) || !o.exportModel)
             - message: spec.image is required, unless spec.template or a runtime sets the image of the container trainer
               rule: has(self.image) || has(self.template) || has(self.runtimeRef)
             - message: strategy.privacy.unit worker accounts for each worker's share of the data, so spec.workers and spec.processesPerWorker
@@ -277,6 +283,15 @@ spec:
               message: 'spec.runtimeRef cannot be changed after creation. Delete the job and apply it again; its checkpoints
                 are kept (see spec.checkpoint.resume), unless it has whenDeleted: Delete.'
               fieldPath: .runtimeRef
+            - rule: has(self.inputs) == has(oldSelf.inputs) && (!has(self.inputs) || self.inputs == oldSelf.inputs)
+              message: 'spec.inputs cannot be changed after creation. Delete the job and apply it again; its checkpoints are
+                kept (see spec.checkpoint.resume), unless it has whenDeleted: Delete.'
+              fieldPath: .inputs
+            - rule: oldSelf.suspend || (has(self.outputs) == has(oldSelf.outputs) && (!has(self.outputs) || self.outputs ==
+                oldSelf.outputs))
+              message: spec.outputs can be changed only while the job is suspended. Set spec.suspend to true, change the field,
+                and resume the job. If it has finished, delete it and create it again.
+              fieldPath: .outputs
             - rule: has(self.entrypoint) == has(oldSelf.entrypoint) && (!has(self.entrypoint) || self.entrypoint == oldSelf.entrypoint)
               message: 'spec.entrypoint cannot be changed after creation. Delete the job and apply it again; its checkpoints
                 are kept (see spec.checkpoint.resume), unless it has whenDeleted: Delete.'
@@ -522,6 +537,144 @@ spec:
                     type: string
                     description: Path of a requirements file. A relative path starts at the root of spec.source, or at the
                       working directory if the job has no source.
+              inputs:
+                maxItems: 16
+                type: array
+                description: Models and datasets that are fetched before the program starts. The job's first pod fixes their
+                  versions, and all jobs on a claim share one copy of each. Requires spec.checkpoint.
+                x-kubernetes-validations:
+                - message: two entries have the same name. Give each its own name.
+                  rule: self.all(a, self.exists_one(b, b.name == a.name))
+                items:
+                  description: A model or a dataset that the program finds in the read-only folder /inputs/NAME.
+                  required:
+                  - name
+                  - storageUri
+                  type: object
+                  x-kubernetes-validations:
+                  - message: revision applies only to the Hugging Face Hub (hf://). Remove it.
+                    rule: '!has(self.revision) || self.storageUri.startsWith(''hf://'')'
+                  properties:
+                    secretRef:
+                      description: A Secret whose keys are named like the variables of the client, such as HF_TOKEN, AWS_ACCESS_KEY_ID
+                        or AWS_ENDPOINT_URL. For this transfer, they take precedence over the job's own variables and service
+                        account.
+                      required: &id001
+                      - name
+                      type: object
+                      properties:
+                        name:
+                          description: Name of the Secret.
+                          maxLength: 253
+                          pattern: ^[a-z0-9]([-a-z0-9.]*[a-z0-9])?$
+                          type: string
+                    include:
+                      maxItems: 16
+                      type: array
+                      description: Only the files whose paths match one of these patterns, such as *.safetensors.
+                      items:
+                        maxLength: 256
+                        minLength: 1
+                        type: string
+                    exclude:
+                      maxItems: 16
+                      type: array
+                      description: Leaves out the files whose paths match one of these patterns. A * also matches a slash.
+                      items:
+                        maxLength: 256
+                        minLength: 1
+                        type: string
+                    name:
+                      description: Name of its folder in /inputs.
+                      maxLength: 63
+                      pattern: ^[a-z0-9]([-a-z0-9]*[a-z0-9])?$
+                      type: string
+                    storageUri:
+                      description: hf://OWNER/MODEL or hf://datasets/OWNER/DATASET on the Hugging Face Hub, or a prefix in
+                        a bucket (s3, gs, az, abfs or file), such as s3://BUCKET/PREFIX.
+                      maxLength: 1024
+                      pattern: ^hf://(datasets/)?([A-Za-z0-9_][A-Za-z0-9._-]*/)?[A-Za-z0-9_][A-Za-z0-9._-]*$|^(s3|gs|az|abfs|file)://[A-Za-z0-9._/@=+-]+$
+                      type: string
+                    revision:
+                      maxLength: 256
+                      minLength: 1
+                      type: string
+                      description: A branch, a tag or a commit on the Hub. Defaults to main.
+              outputs:
+                maxItems: 16
+                type: array
+                description: Files that are stored in a bucket when the program has finished. The job succeeds only when they
+                  are stored and verified, and repeats an upload that fails. Requires spec.checkpoint.
+                x-kubernetes-validations:
+                - message: two entries have the same name. Give each its own name.
+                  rule: self.all(a, self.exists_one(b, b.name == a.name))
+                - message: the storageUri of one output is the same as another's, or below it. Give each its own prefix.
+                  rule: self.all(a, self.exists_one(b, (b.storageUri + '/').startsWith(a.storageUri + '/')))
+                items:
+                  description: Files that are stored in a bucket when the program has finished.
+                  required:
+                  - name
+                  - storageUri
+                  type: object
+                  x-kubernetes-validations:
+                  - message: 'set exactly one of path (a folder of the job) and exportModel: true (the model of a Task)'
+                    rule: has(self.path) != (has(self.exportModel) && self.exportModel)
+                  - message: path must name a folder inside the job's directory, relative to it. For $(DISTTRAIN_JOB_DIR)/model,
+                      write model.
+                    rule: '!has(self.path) || !self.path.matches(''^/|//|[$][(]|(^|/)[.][.]?(/|$)'')'
+                  properties:
+                    secretRef:
+                      description: A Secret whose keys are named like the variables of the client, such as HF_TOKEN, AWS_ACCESS_KEY_ID
+                        or AWS_ENDPOINT_URL. For this transfer, they take precedence over the job's own variables and service
+                        account.
+                      required: *id001
+                      type: object
+                      properties:
+                        name:
+                          description: Name of the Secret.
+                          maxLength: 253
+                          pattern: ^[a-z0-9]([-a-z0-9.]*[a-z0-9])?$
+                          type: string
+                    include:
+                      maxItems: 16
+                      type: array
+                      description: Only the files whose paths match one of these patterns, such as *.safetensors.
+                      items:
+                        maxLength: 256
+                        minLength: 1
+                        type: string
+                    exclude:
+                      maxItems: 16
+                      type: array
+                      description: Leaves out the files whose paths match one of these patterns. A * also matches a slash.
+                      items:
+                        maxLength: 256
+                        minLength: 1
+                        type: string
+                    name:
+                      description: Name of the output in the status and in messages.
+                      maxLength: 63
+                      pattern: ^[a-z0-9]([-a-z0-9]*[a-z0-9])?$
+                      type: string
+                    storageUri:
+                      description: The prefix that receives the files (s3, gs, az, abfs or file), such as s3://BUCKET/PREFIX.
+                      maxLength: 1024
+                      pattern: ^(s3|gs|az|abfs|file)://[A-Za-z0-9._/@=+-]+$
+                      type: string
+                    path:
+                      maxLength: 256
+                      minLength: 1
+                      type: string
+                      description: A folder, relative to $(DISTTRAIN_JOB_DIR). The working directory of a job with spec.source
+                        is work. Links are followed.
+                    exportModel:
+                      type: boolean
+                      description: Stores the model of the last checkpoint as a folder for from_pretrained, as `disttrain
+                        export` writes it (entrypoint jobs).
+                    overwrite:
+                      type: boolean
+                      description: Allows a prefix that already has other files, and replaces those of the same name. No file
+                        is deleted.
               entrypoint:
                 maxLength: 512
                 pattern: ^[A-Za-z_][\w.]*:[A-Za-z_]\w*$
@@ -952,7 +1105,7 @@ spec:
                       properties:
                         configMapKeyRef:
                           description: A key of a ConfigMap.
-                          required: &id001
+                          required: &id002
                           - name
                           - key
                           type: object
@@ -971,7 +1124,7 @@ spec:
                               description: If true, the pod starts even if the object or the key does not exist.
                         secretKeyRef:
                           description: A key of a Secret.
-                          required: *id001
+                          required: *id002
                           type: object
                           properties:
                             name:
@@ -1677,9 +1830,9 @@ spec:
                     description: What a new job does with the checkpoints of an earlier job of the same name. IfUnfinished,
                       the default, keeps them under another name and starts from step 0 if that job has succeeded, and otherwise
                       acts as IfUnchanged. IfUnchanged continues from them if entrypoint or command, args, image, image digest,
-                      source, pip and literal env values are the same, and otherwise fails with reason RunChanged. Always
-                      continues from them. Never keeps them and the program's own saves under another name, and starts from
-                      step 0. This field has no effect on recoveries of a running job.
+                      source, pip, inputs and literal env values are the same, and otherwise fails with reason RunChanged.
+                      Always continues from them. Never keeps them and the program's own saves under another name, and starts
+                      from step 0. This field has no effect on recoveries of a running job.
                   resumeFromStep:
                     minimum: 1
                     type: integer
@@ -1812,6 +1965,8 @@ spec:
                           - StaleFile
                           - SourceError
                           - PackageError
+                          - InputError
+                          - OutputError
                           type: string
                           description: Matches failures of this class, as shown in status.recovery.last.class.
                         action:
@@ -2341,6 +2496,58 @@ spec:
                     maxLength: 128
                     type: string
                     description: The commit to which spec.source.git.revision was resolved.
+              inputs:
+                maxItems: 16
+                type: array
+                description: The versions of spec.inputs. Absent until they are fetched.
+                items:
+                  description: The version of an input that all pods of the job have.
+                  required:
+                  - name
+                  - digest
+                  type: object
+                  properties:
+                    name:
+                      description: Name of the input.
+                      maxLength: 63
+                      type: string
+                    digest:
+                      description: Digest of its URI and its list of files. It is part of what identifies the run, and names
+                        the copy in the claim's folder .disttrain-inputs.
+                      maxLength: 128
+                      type: string
+                    commit:
+                      maxLength: 128
+                      type: string
+                      description: The commit on the Hub.
+                    files:
+                      type: integer
+                      description: Number of files.
+                    bytes:
+                      type: integer
+                      description: Their total size.
+              outputs:
+                maxItems: 16
+                type: array
+                description: The state of spec.outputs. Absent until the program has finished.
+                items:
+                  description: An output of a program that has finished.
+                  required:
+                  - name
+                  - storageUri
+                  type: object
+                  properties:
+                    name:
+                      description: Name of the output.
+                      maxLength: 63
+                      type: string
+                    storageUri:
+                      description: The prefix that has its files.
+                      maxLength: 1024
+                      type: string
+                    stored:
+                      type: boolean
+                      description: Whether all files are there and have been read back.
               revision:
                 description: The job's updates. Absent until it is admitted.
                 required:
@@ -2909,7 +3116,7 @@ spec:
                           description: Where it may have begun.
                           items:
                             description: A worker in which a fault may have begun.
-                            required: &id002
+                            required: &id003
                             - groupRank
                             - uid
                             type: object
@@ -2947,7 +3154,7 @@ spec:
                           description: The workers that were replaced or moved.
                           items:
                             description: A worker in which a fault may have begun.
-                            required: *id002
+                            required: *id003
                             type: object
                             properties:
                               groupRank:
@@ -3266,7 +3473,8 @@ spec:
             a Service.
         - rule: '!oldSelf.spec.suspend || !has(oldSelf.status) || !has(oldSelf.status.incarnation) || oldSelf.status.incarnation
             == 0 || (has(oldSelf.status.state) && oldSelf.status.state in [''Suspending'', ''Suspended'']) || ((has(self.spec.image)
-            == has(oldSelf.spec.image) && (!has(self.spec.image) || self.spec.image == oldSelf.spec.image)) && (has(self.spec.logFormat)
+            == has(oldSelf.spec.image) && (!has(self.spec.image) || self.spec.image == oldSelf.spec.image)) && (has(self.spec.outputs)
+            == has(oldSelf.spec.outputs) && (!has(self.spec.outputs) || self.spec.outputs == oldSelf.spec.outputs)) && (has(self.spec.logFormat)
             == has(oldSelf.spec.logFormat) && (!has(self.spec.logFormat) || self.spec.logFormat == oldSelf.spec.logFormat))
             && (has(self.spec.elastic) || has(self.spec.workers) == has(oldSelf.spec.workers) && (!has(self.spec.workers)
             || self.spec.workers == oldSelf.spec.workers)) && (has(self.spec.processesPerWorker) == has(oldSelf.spec.processesPerWorker)

@@ -12,20 +12,18 @@ from pathlib import Path
 from disttrain.sdk.export.conversion import Conversion
 from disttrain.sdk.export.loop_shards import JoinedModel, NoModelError
 from disttrain.sdk.volume.destination import check_name
-from disttrain_contract.checkpoint_files import MAX_HEADER_BYTES, StoredCheckpoint, StoredTensor
+from disttrain_contract.checkpoint_files import MAX_HEADER_BYTES, StoredCheckpoint
 from disttrain_contract.export import (
     BASE_FOLDER,
     JOINED_WEIGHTS,
     MODEL_WEIGHTS,
-    PLAN_FILE,
     TRAINER_PLAN_FILE,
     TRAINER_RANK_WEIGHTS,
     TRAINER_WEIGHTS,
     WRAPPED_MODULES,
     ExportPlan,
-    encode_safetensors,
     find_shards,
-    remove_wrapper_names,
+    list_task_files,
 )
 from disttrain_contract.loop_shards import SHARD_INDEX
 
@@ -78,27 +76,12 @@ def list_contents(folder: Path, *, with_base: bool) -> Contents:
 
 def _list_converted(checkpoint: StoredCheckpoint, *, with_base: bool) -> Contents:
     """Follow the export plan of a `Task`, or else put the whole state dict into one file."""
-    stored = checkpoint.list_tensors()
-    if not stored:
+    exported, warnings = list_task_files(checkpoint, with_base=with_base)
+    if not exported:
         raise NoModelError("its state has no module called model")
-    data = checkpoint.read_static_file(PLAN_FILE)
-    plan = ExportPlan() if data is None else ExportPlan.decode(data)
-    weights = plan.weights or {MODEL_WEIGHTS: {name: name for name in stored}}
-    files: dict[str, Chunks] = {}
-    needed: set[str] = set()
-
-    def is_wanted(path: str) -> bool:
-        return with_base or plan.needs_base or not path.startswith(BASE_FOLDER)
-
-    for path in filter(is_wanted, weights):
-        if missing := sorted(set(weights[path].values()) - stored.keys()):
-            raise ValueError(f"it has no tensor {missing[0]}")
-        tensors = {remove_wrapper_names(name): stored[source] for name, source in weights[path].items()}
-        files[path] = partial(_encode_safetensors, checkpoint, tensors)
-        needed.update(*(tensor.files for tensor in tensors.values()))
-    files |= {path: partial(_yield_bytes, plan.files[path]) for path in filter(is_wanted, plan.files)}
-    warnings = plan.warnings + _check_base(files, with_base)
-    return Contents(files=files, needed=frozenset(needed), warnings=warnings)
+    files = {path: file.read for path, file in exported.items()}
+    needed = frozenset(name for file in exported.values() for name in file.sources)
+    return Contents(files=files, needed=needed, warnings=warnings + _check_base(files, with_base))
 
 
 def _list_copied(folder: Path, checkpoint: StoredCheckpoint, *, with_base: bool) -> Contents:
@@ -185,12 +168,6 @@ def _check_base(files: Mapping[str, Chunks], with_base: bool) -> list[str]:
     if with_base and BASE_FOLDER + MODEL_WEIGHTS not in files:
         return ["no base model was exported, because the checkpoint has none that is separate from an adapter"]
     return []
-
-
-def _encode_safetensors(
-    checkpoint: StoredCheckpoint, tensors: Mapping[str, StoredTensor]
-) -> Iterator[bytes | bytearray]:
-    return encode_safetensors(tensors, lambda name: checkpoint.read_tensor(tensors[name]))
 
 
 def _unwrap_header(read: Chunks) -> Iterator[bytes | bytearray]:

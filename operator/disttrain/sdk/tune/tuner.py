@@ -49,7 +49,7 @@ class Tuner:
         sleep: Waits for a number of seconds between polls.
 
     Raises:
-        BadInput: If the search's job is for another namespace than the client's.
+        BadInput: If the search's job is for another namespace than the client's, or has outputs.
     """
 
     def __init__(
@@ -60,6 +60,11 @@ class Tuner:
             raise errors.BadInput(
                 f"the job is for namespace {namespace}, but the tuner uses namespace {client.namespace}",
                 hint="specify the namespace only once",
+            )
+        if (search.job.get("spec") or {}).get("outputs"):
+            raise errors.BadInput(
+                "all trials would upload spec.outputs to the same place",
+                hint="remove it, and get the best trial's model with disttrain export or disttrain cp",
             )
         self._client = client
         self._search = search

@@ -33,7 +33,7 @@ _NOT_RESTARTED = (
     "the ranks were not restarted, because there was no snapshot, a restart is not known to be safe, or the job asks "
     "for warnings only; add --resume-loops, or a rule to spec.recovery.rules"
 )
-_REMOVED_FIELDS = ("suspend", "ttlSecondsAfterFinished", "elastic")
+_REMOVED_FIELDS = ("suspend", "ttlSecondsAfterFinished", "elastic", "outputs")
 
 
 class Verdict(StrEnum):
@@ -175,7 +175,7 @@ def verify_program(
 
 
 def apply_plan(job: Manifest, plan: VerificationPlan) -> Manifest:
-    """Return the job of one run. It keeps its size, and does not use remote storage.
+    """Return the job of one run. It keeps its size, and neither uses remote storage nor publishes outputs.
 
     Raises:
         BadInput: The job has switched off the instrumentation, or has only a bucket.

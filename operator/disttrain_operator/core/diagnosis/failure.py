@@ -165,9 +165,9 @@ def select_action(job: Job, cause: MemberFailure) -> RuleAction:
         matches = cause.exit_code in rule.exit_codes or rule.reason is cause.failure_class
         if matches and rule.action is not RuleAction.WARN:  # A hang that has only been warned of may end in an error.
             return rule.action
-    # A job that has run has had its source from its bucket, so a new pod that is refused it may get it later.
+    # A job that has run has had access to its source and inputs, so a new pod that is refused may get it later.
     is_source_stored = job.spec.is_remote_only and job.status.first_run is not None
-    if cause.failure_class is FailureClass.SOURCE and is_source_stored:
+    if cause.failure_class in (FailureClass.SOURCE, FailureClass.INPUT) and is_source_stored:
         return RuleAction.RESTART_GROUP
     if cause.failure_class in NEVER_RETRIED:
         return RuleAction.FAIL

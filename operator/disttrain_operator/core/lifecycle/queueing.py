@@ -167,8 +167,8 @@ def list_changes(observed: ObservedJob) -> tuple[Change, ...]:
     job = observed.job
     if queue is None or not queue.is_installed or not queue.is_current:
         return ()
-    if finish.is_finished(job.status):
-        reason = "Succeeded" if is_true(job.status.conditions, ConditionType.SUCCEEDED) else "Failed"
+    if finish.is_finished(job.status) or job.status.outputs:  # An upload needs no devices, and may take long.
+        reason = "Failed" if is_true(job.status.conditions, ConditionType.FAILED) else "Succeeded"
         return tuple(FinishWorkload(w, reason) for w in queue.workloads if w.finished is None)
     is_stopped = not _is_started(observed) and not finish.count_remaining_pods(observed)
     is_invalid = job.invalid is not None and finish.was_suspended(job.status)

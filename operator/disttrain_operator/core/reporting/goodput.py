@@ -179,12 +179,12 @@ def _move_detection(ledger: GoodputLedger, before: Recovery | None, after: Recov
 
 
 def select_bucket(spec: Spec, status: Status) -> TimeBucket | None:
-    """Return the bucket that should be open for a status, or None if the job has finished.
+    """Return the bucket that should be open for a status, or None if the job or its program has finished.
 
     A program that reports no steps counts as productive while it is running. `update_ledger` may correct that later.
     """
     conditions = status.conditions
-    if is_true(conditions, ConditionType.SUCCEEDED) or is_true(conditions, ConditionType.FAILED):
+    if is_true(conditions, ConditionType.SUCCEEDED) or is_true(conditions, ConditionType.FAILED) or status.outputs:
         return None
     suspended = find(conditions, ConditionType.SUSPENDED)
     if suspended is not None and suspended.reason in ("Suspended", "Suspending"):

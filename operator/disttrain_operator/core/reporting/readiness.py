@@ -269,7 +269,7 @@ def _check_preparation(observed: ObservedJob) -> Blocker | None:
     if not found:
         return None
     name, preparation = min(found, key=lambda entry: (not entry[1].activity, entry[0]))
-    activity = preparation.activity or "waiting for the job's source and packages"
+    activity = preparation.activity or "waiting for the job's source, packages and inputs"
     return "WaitingForSource" if preparation.is_blocked else "Preparing", f"pod {name}: {activity}"
 
 

@@ -13,6 +13,7 @@ from datetime import datetime
 from disttrain_operator.core.conditions import (
     RESTART_REASONS,
     UPDATING,
+    UPLOAD_BLOCKED,
     WAITING_FOR_FIX,
     Condition,
     ConditionType,
@@ -184,7 +185,7 @@ def find_failure_reason(status: Status) -> str | None:
 
 def list_problems(status: Status) -> list[str]:
     """Return why the job has failed or waits for a fix, if it does, and then the problems of its result."""
-    reasons = []
+    reasons = [UPLOAD_BLOCKED] if status.state == UPLOAD_BLOCKED else []
     if (reason := find_failure_reason(status)) is not None:
         reasons.append(reason)
         # A reason such as BudgetExhausted does not say what went wrong.

@@ -56,6 +56,7 @@ def apply_reports(observed: ObservedJob, now: datetime) -> Status:
         progress=_merge_progress(status.progress, reported and replace(reported, snapshot=None)),
         instrumentation=program.merge_instrumentation(status, reports, start),
         source=status.source or _find_source(status, reports),
+        inputs=status.inputs or next((report.inputs for report in reports if report.inputs), ()),
         checkpoint=_find_newest_checkpoint(observed),
         has_finite_trial=status.has_finite_trial or any(report.has_finite_trial for report in reports),
     )

@@ -36,3 +36,15 @@ class PackageError(PreparationError):
     """`spec.pip` cannot be installed."""
 
     failure_class = FailureClass.PACKAGES
+
+
+class InputError(PreparationError):
+    """One of `spec.inputs` cannot be fetched."""
+
+    failure_class = FailureClass.INPUT
+
+
+class OutputError(PreparationError):
+    """One of `spec.outputs` cannot be stored."""
+
+    failure_class = FailureClass.OUTPUT

@@ -110,7 +110,7 @@ class SourceFetcher:
 
     def _wait_for_keys(self, name: str) -> dict[str, bytes]:
         """Return the keys of the mounted object. The mount is optional, so that later pods start without the object."""
-        while not (keys := _read_keys(self._mount)):
+        while not (keys := read_keys(self._mount)):
             activity = f"{name} does not exist or is empty. If you create it, the pod sees it within two minutes"
             self.report(Preparation(activity=activity, is_blocked=True))
             time.sleep(_POLL_SECONDS)
@@ -121,12 +121,12 @@ def hash_config_map(mount: Path) -> str:
     """Return the digest that a copy of a mounted ConfigMap would have, or an empty string if it has no keys."""
     files = {
         name: hashlib.sha256(content).hexdigest() + (EXECUTABLE if content.startswith(b"#!") else "")
-        for name, content in _read_keys(mount).items()
+        for name, content in read_keys(mount).items()
     }
     return _hash_listing(files) if files else ""
 
 
-def _read_keys(mount: Path) -> dict[str, bytes]:
+def read_keys(mount: Path) -> dict[str, bytes]:
     """Read one version of a ConfigMap or a Secret. The kubelet updates it by replacing the link `..data`."""
     directory = (mount / "..data").resolve() if (mount / "..data").exists() else mount
     try:

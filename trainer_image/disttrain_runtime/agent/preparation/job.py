@@ -23,6 +23,7 @@ from disttrain_contract.agent_protocol import AgentState, Preparation, Report
 from disttrain_contract.env import PipConfig, SourceConfig, WorkerEnv
 from disttrain_contract.exits import ExitCode
 from disttrain_contract.failures import FailureClass
+from disttrain_contract.names import UPLOAD_INDEX
 from disttrain_runtime.agent.launching.launch import get_job_directory
 from disttrain_runtime.agent.launching.working_directory import find_working_directory
 from disttrain_runtime.agent.preparation.earlier_saves import set_aside_earlier_saves
@@ -45,6 +46,8 @@ if TYPE_CHECKING:
 logger = logging.getLogger(__name__)
 
 SHARE_PREPARATION = "disttrain_runtime.optional.bucket.preparation:share_preparation"
+PREPARE_ARTIFACTS = "disttrain_runtime.optional.artifacts.inputs:prepare_artifacts"
+UPLOAD_OUTPUTS = "disttrain_runtime.optional.artifacts.outputs:upload_outputs"
 _FLUSH_SECONDS = 2.0
 _TEMPORARY_PREFIX = "temporary-"
 _VOLUME_FIXES = {
@@ -63,7 +66,9 @@ class _Terminated(BaseException):
 def prepare_pod(
     worker: WorkerEnv, environment: Mapping[str, str], token_file: PurePosixPath, early_signals: Sequence[int]
 ) -> dict[str, str] | Report:
-    """Prepare the job while reporting to the operator. Call this on the main thread.
+    """Prepare the job, or in the upload pod store its outputs, while reporting to the operator.
+
+    Call this on the main thread.
 
     Returns:
         The environment for the job's programs, or the final report of a pod that cannot continue.
@@ -88,6 +93,9 @@ def _try_to_prepare(
 ) -> dict[str, str] | Report:
     try:
         with _raise_on_sigterm(early_signals), PreparationReporter(worker, token_file) as reporter:
+            if worker.worker_index == UPLOAD_INDEX:
+                resolve_name(UPLOAD_OUTPUTS)(worker, environment, reporter.report)
+                return {}
             is_updated = read_revision(Path(token_file).with_name(paths.REVISION_FILE.name)) > 0
             return prepare_job(worker, environment, reporter.report, is_updated=is_updated)
     except _Terminated:
@@ -111,20 +119,34 @@ def prepare_job(
     *,
     is_updated: bool = False,
 ) -> dict[str, str]:
-    """Prepare the source and packages unless another pod has, and return the environment for the job's programs.
+    """Prepare the source, packages and inputs unless another pod has, and return the environment for the programs.
 
     A pod of a job that `is_updated` leaves the installation to `prepare_revision`, whose errors the pod survives.
 
     Raises:
-        PreparationError: The source or the packages are unusable.
+        PreparationError: The source, the packages, an input or the destination of an output is unusable.
         OSError: The volume has failed.
         ValueError: The pod is misconfigured.
     """
     if (directory := get_job_directory(worker)) is None:
         raise ValueError("spec.source and spec.pip need spec.checkpoint")
+    prepare = partial(_prepare_code, worker, Path(directory), report=report, is_updated=is_updated)
+    if worker.run.inputs or worker.run.outputs:
+        result: dict[str, str] = resolve_name(PREPARE_ARTIFACTS)(worker, environment, report, prepare)
+        return result
+    return prepare(environment)
+
+
+def _prepare_code(
+    worker: WorkerEnv,
+    job_dir: Path,
+    environment: Mapping[str, str],
+    report: Callable[[Preparation], None],
+    *,
+    is_updated: bool,
+) -> dict[str, str]:
     run = worker.run
-    job_dir = Path(directory)
-    if run.checkpoint.is_remote_only:
+    if run.checkpoint.is_remote_only and (run.source is not None or run.pip is not None):
         resolve_name(SHARE_PREPARATION)(
             worker, job_dir, report, lambda: _prepare_directory(worker, job_dir, environment, report)
         )

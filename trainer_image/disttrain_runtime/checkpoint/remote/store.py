@@ -215,6 +215,18 @@ class Store:
         entries = self._request(lambda: self._client.list(path).collect())
         return {entry["path"]: int(entry["last_modified"].timestamp() * 1e9) for entry in entries}
 
+    def list_versions(self) -> Iterator[tuple[str, int, str]]:
+        """Yield the path, the size and the ETag of each file, while the listing arrives."""
+        with _convert_errors(self.url):
+            for page in self._client.list(chunk_size=1000):
+                yield from ((entry["path"], entry["size"], entry["e_tag"] or "") for entry in page)
+
+    def read_version(self, path: str, etag: str, start: int, end: int) -> Iterator[bytes]:
+        """Stream a range of a file. After a change, the error's cause is PreconditionError or FileNotFoundError."""
+        options = {"range": (start, end)} | ({"if_match": etag} if etag else {})
+        with _convert_errors(self.url):
+            yield from self._transfer_client.get(path, options=options).stream(_CHUNK_BYTES)
+
     def list_contents(self, path: str) -> dict[str, set[str]]:
         """Return the files in each subdirectory of `path`, from one listing.
 

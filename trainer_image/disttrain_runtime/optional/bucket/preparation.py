@@ -24,6 +24,7 @@ from disttrain_contract.env import WorkerEnv
 from disttrain_runtime.agent.preparation.errors import SourceError
 from disttrain_runtime.checkpoint.remote.patience import DENIED, may_pass
 from disttrain_runtime.checkpoint.remote.store import Store, StoreError, connect
+from disttrain_runtime.optional.bucket.index import MAX_INDEX_BYTES
 from disttrain_runtime.system.durable import CHUNK, write_file
 
 T = TypeVar("T")
@@ -112,6 +113,13 @@ class RemotePreparation:
             is_first = self._retry(upload)
         if not is_first:
             self.download_prepared()
+
+    def keep_first(self, name: str, create: Callable[[], str]) -> str:
+        """Return the text that the job has stored under a name. Until it has one, each pod offers that of `create`."""
+        key = self._locate(name)
+        while (data := self._retry(lambda store: store.get(key, MAX_INDEX_BYTES))) is None:
+            self._retry(partial(Store.put_if_absent, path=key, data=create().encode()))
+        return data.decode()
 
     def _locate(self, name: str) -> str:
         return f"{PREPARED}/{self.job_uid}/{name}"
