@@ -126,6 +126,20 @@ class Deferred(Offset):
         self.start = state["position"]
 
 
+class Limited(Offset):
+    """Its state lacks the count of `islice`."""
+
+    def read(self, start):
+        for position in itertools.count(start):
+            self.position = position + 1
+            yield augment(position)
+
+    def __iter__(self):
+        samples = itertools.islice(self.read(self.start), len(list_shard()))
+        self.position, self.start = self.start, 0
+        return samples
+
+
 class Broken(Offset):
     def load_state_dict(self, state):
         raise NotImplementedError
@@ -221,6 +235,11 @@ def test_data_without_a_usable_state_is_read_again(dataset, options, monkeypatch
     resume_repeatedly(lambda: DataLoader(dataset(), **options), [60, 61])
 
     assert "batch 3 of 21" in caplog.text
+
+
+@pytest.mark.parametrize(("kind", "workers"), [(DataLoader, 2), (StatefulDataLoader, 0), (StatefulDataLoader, 2)])
+def test_limited_stream_ends_as_before(kind, workers):
+    resume_repeatedly(lambda: kind(Limited(), num_workers=workers), [5, 20, 61])
 
 
 def test_unseeded_data_is_not_read_again():

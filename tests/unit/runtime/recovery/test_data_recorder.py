@@ -18,6 +18,7 @@ from torch.utils.data import DataLoader, Dataset, IterableDataset, WeightedRando
 from disttrain_runtime.errors import RecoveryError
 from disttrain_runtime.rank import training_start
 from disttrain_runtime.rank.checks import Check, RecoveryChecks
+from disttrain_runtime.recovery.data import states
 from disttrain_runtime.recovery.data.attributes import LoadedStates
 from disttrain_runtime.recovery.data.digests import BatchDigests
 from disttrain_runtime.recovery.data.recorder import DataRecorder, EpochSource, Method
@@ -145,12 +146,14 @@ class Transformed(torch.utils.data.Dataset):
     def __init__(self) -> None:
         self.first = self.transforms = [Shift(100), Shift(1000)]
         self.rows, self.is_negated = np.arange(24.0), False
+        self.scale, self.columns = 1, (torch.zeros(24), torch.ones(24))
 
     def __len__(self) -> int:
         return 24
 
     def __getitem__(self, index: int) -> tuple[int, float]:
-        return index, sum(transform(self.rows[index]) for transform in self.transforms) * (-1) ** self.is_negated
+        value = self.scale * self.rows[index] + self.columns[1][index].item()
+        return index, sum(transform(value) for transform in self.transforms) * (-1) ** self.is_negated
 
 
 ASSIGNMENTS = {
@@ -158,6 +161,8 @@ ASSIGNMENTS = {
     "shortened list": lambda loader: loader.dataset.transforms.pop(),
     "array": lambda loader: loader.dataset.rows.fill(7),
     "flag": lambda loader: setattr(loader.dataset, "is_negated", True),
+    "number": lambda loader: setattr(loader.dataset, "scale", 3),
+    "tensor in a tuple": lambda loader: loader.dataset.columns[1].fill_(5),
     "weights in place": lambda loader: loader.sampler.weights[:20].zero_(),
     "new weights": lambda loader: setattr(loader.sampler, "weights", torch.arange(24.0).double() ** 4),
 }
@@ -189,7 +194,7 @@ def train_with_assignment(assign: Any, assigned_after: int, record: bytes = b"",
 
 
 @pytest.mark.parametrize("kind", ASSIGNMENTS)
-@pytest.mark.parametrize(("assigned_after", "step"), [(6, 7), (6, 16), (8, 11)])
+@pytest.mark.parametrize(("assigned_after", "step"), [(6, 7), (6, 16), (8, 11), (9, 9), (9, 10)])
 def test_assignments_survive_two_recoveries(kind: str, assigned_after: int, step: int) -> None:
     original, batches, records = train_with_assignment(ASSIGNMENTS[kind], assigned_after)
     record = records[step - 1]
@@ -202,12 +207,86 @@ def test_assignments_survive_two_recoveries(kind: str, assigned_after: int, step
 
 
 @pytest.mark.parametrize("is_training", [True, False])
-def test_new_loader_knows_what_training_has_assigned_to_its_dataset(monkeypatch: Any, is_training: bool) -> None:
+@pytest.mark.parametrize(("name", "value"), [("is_negated", True), ("scale", 3)])
+def test_new_loader_knows_what_training_has_assigned_to_its_dataset(monkeypatch, is_training, name, value):
     monkeypatch.setattr(training_start, "has_stepped", is_training)
     Rank(dataset := Transformed()).train(1)
-    dataset.is_negated = True
+    setattr(dataset, name, value)
     Rank(other := Transformed()).resume(Rank(dataset).train(1)[1][2])
-    assert other.is_negated == is_training
+    assert (getattr(other, name) == value) == is_training
+
+
+@pytest.mark.parametrize("kind", ASSIGNMENTS)
+@pytest.mark.parametrize("step", [9, 16])
+def test_assignments_survive_a_recovery_and_a_resize(kind: str, step: int) -> None:
+    records = train_with_assignment(ASSIGNMENTS[kind], 8)[2]
+    original, _, later = train_with_assignment(None, 0, records[step - 1], step)
+    rank = Rank(Transformed())
+    rank.loader = DataLoader(Transformed(), 8, sampler=WeightedRandomSampler(torch.ones(24), 24))
+
+    rank.recorder.move_to(1, assigned=later[0])
+    rank.recorder.resume(GROUP, rank.loader, EpochSource(partial(iter, rank.loader)))
+    rank.recorder.finish_resume()
+
+    assert rank.loader.dataset[5] == original.loader.dataset[5]
+    assert torch.equal(rank.loader.sampler.weights, original.loader.sampler.weights)
+    rank.checks.add_not_restored.assert_not_called()
+
+
+def test_share_of_one_rank_is_named_and_left_alone_after_a_resize() -> None:
+    record = train_with_assignment(ASSIGNMENTS["array"], 6)[2][9]
+    rank = Rank(Transformed())
+    rank.loader.dataset.rows = np.arange(48.0)
+
+    rank.recorder.inherit(rank.loader, record, rank.checks)
+
+    assert rank.loader.dataset.rows.tolist() == [*range(48)]
+    lost = "what training has assigned to the loader's dataset.rows, which may depend on the number of ranks"
+    rank.checks.add_not_restored.assert_called_once_with(lost, kind="chosen")
+
+
+def cycle_shorter(loaders: list[Any]) -> Iterator[Any]:
+    """Combine loaders as Lightning does."""
+    iterators = list(map(iter, loaders))
+    for batch in iterators[0]:
+        others = []
+        for index in range(1, len(loaders)):
+            if (other := next(iterators[index], None)) is None:
+                iterators[index] = iter(loaders[index])
+                other = next(iterators[index])
+            others.append(other)
+        yield batch, *others
+
+
+def train_on_three_loaders(record: bytes = b"", rng: Any = None) -> tuple[list[Any], list[Any]]:
+    recorder, batches, positions = DataRecorder(checks := Mock(RecoveryChecks, has_restored=False)), [], []
+    loaders = [DataLoader(range(size), 2, shuffle=True) for size in (90, 44, 4)]
+    if record:
+        recorder.load(record)
+        iterator = recorder.resume(GROUP, loaders, EpochSource(partial(cycle_shorter, loaders))).iterator
+        recorder.finish_resume()
+        torch.set_rng_state(rng)
+    else:
+        recorder.start_epoch(loaders)
+        iterator = cycle_shorter(loaders)
+    while recorder.batches < 45:
+        with recorder.record_load(iterator) as recorded:
+            batches.append(next(recorded))
+        torch.rand(())
+        positions.append((recorder.capture(), torch.get_rng_state()))
+    checks.add_not_restored.assert_not_called()
+    return batches, positions
+
+
+@pytest.mark.parametrize("step", [2, 23, 24, 30])
+def test_loader_that_starts_again_within_an_epoch_keeps_its_order(step: int) -> None:
+    torch.manual_seed(0)
+    batches, positions = train_on_three_loaders()
+    position = positions[step - 1]
+    for start in (step, step + 5):
+        rest, later = train_on_three_loaders(*position)
+        torch.testing.assert_close(rest, batches[start:])
+        position = later[4]
 
 
 class OpenShard(Dataset[float]):
@@ -353,3 +432,70 @@ def test_dataset_may_replace_its_paths_with_arrays() -> None:
     batches, _ = Rank(Samples(Cache())).train(2)
 
     assert torch.cat(batches).tolist() == [*range(24)] * 2
+
+
+class Window(IterableDataset):
+    """Each pass takes 24 samples from an endless stream, whose position is the whole state."""
+
+    def __init__(self, limit: Any) -> None:
+        self.limit, self.state = limit, {"position": 0}
+
+    def read(self) -> Iterator[int]:
+        while True:
+            self.state["position"] += 1
+            yield self.state["position"]
+
+    def __iter__(self) -> Iterator[int]:
+        return self.limit(self.read())
+
+    def state_dict(self) -> dict[str, int]:
+        return dict(self.state)
+
+    def load_state_dict(self, state: dict[str, int]) -> None:
+        self.state = dict(state)
+
+
+def limit_by_range(stream):
+    for _ in range(24):
+        yield next(stream)
+
+
+def limit_by_counter(stream):
+    for count, sample in enumerate(stream, 1):
+        yield sample
+        if count >= 24:
+            return
+
+
+def limit_by_position(stream):
+    """Its count is no state, and its end follows from the position."""
+    for count, sample in enumerate(stream):
+        if count % 1000 == 999:
+            print(count)
+        yield sample
+        if not sample % 24:
+            return
+
+
+LIMITS = {
+    "islice": lambda stream: itertools.islice(stream, 24),
+    "inner islice": lambda stream: (sample for sample in map(abs, itertools.islice(stream, 24))),
+    "zip": lambda stream: (sample for _, sample in zip(range(24), stream, strict=False)),
+    "range": limit_by_range,
+    "counter": limit_by_counter,
+    "position": limit_by_position,
+}
+
+
+@pytest.mark.parametrize("kind", LIMITS)
+@pytest.mark.parametrize("step", [3, 11])
+def test_epoch_of_a_limited_stream_keeps_its_length(kind: str, step: int, monkeypatch: Any) -> None:
+    monkeypatch.setattr(states, "_SECONDS_PER_BATCH", 60)
+    batches, records = Rank(Window(LIMITS[kind])).train(2)
+    rank, on_batch = Rank(Window(LIMITS[kind])), Mock()
+
+    rest = rank.resume(records[step - 1], on_batch=on_batch)
+
+    torch.testing.assert_close(rest, batches[step : 6 if step <= 6 else 12])
+    rank.checks.add_not_restored.assert_not_called()
+    assert (on_batch.call_count == 2) == (kind == "position"), "only a lost count makes it read the epoch again"

@@ -14,6 +14,7 @@ from torchdata.stateful_dataloader import StatefulDataLoader
 from disttrain_runtime.errors import RecoveryError
 from disttrain_runtime.integrations.loops import cursor
 from disttrain_runtime.integrations.loops.cursor import Cursor
+from disttrain_runtime.rank import training_start
 from disttrain_runtime.rank.checks import RecoveryChecks
 from disttrain_runtime.rank.reporting import Reporter
 
@@ -272,3 +273,32 @@ def test_many_small_items_are_only_counted(monkeypatch, is_training, num_records
     assert [cursor.advance_named(next, "words", words, "end") for _ in range(2)] == ["1000", "end"]
     if is_training:
         assert next(seek(Cursor("words", map(str, range(1001))), position)) == "1000"
+
+
+class Shifted(torch.utils.data.Dataset):
+    shift = 0
+
+    def __len__(self):
+        return 4
+
+    def __getitem__(self, index):
+        return index + self.shift
+
+
+@pytest.mark.parametrize("is_complete", [False, True])
+def test_loop_that_starts_again_keeps_what_training_has_assigned(monkeypatch, is_complete):
+    monkeypatch.setattr(training_start, "has_stepped", True)
+    original = Cursor("batches", cycle(DataLoader(dataset := Shifted())))
+    take(original, 4)
+    dataset.shift = 10
+    take(original, 2)
+    checks = Mock(RecoveryChecks)
+    monkeypatch.setitem(cursor.inherited, "batches", [(original.capture().loaders[0].record, checks)])
+    loader = DataLoader(Shifted(), num_workers=1, multiprocessing_context="fork")
+
+    if is_complete:
+        cursor.inherit_now("batches", loader)
+        assert loader.dataset.shift == 10
+
+    assert take(Cursor("batches", iter(loader)), 4) == [10, 11, 12, 13]
+    checks.add_not_restored.assert_not_called()

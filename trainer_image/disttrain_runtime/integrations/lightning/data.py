@@ -193,12 +193,18 @@ class DataTracker:
             self._is_starting_epoch = False
 
     def resume_epoch(
-        self, on_run_start: Callable[[], None], position: BatchPosition, *, is_regrouped: bool, assigned: bytes
+        self,
+        on_run_start: Callable[[], None],
+        position: BatchPosition,
+        *,
+        is_regrouped: bool,
+        assigned: bytes,
+        is_shared: bool,
     ) -> None:
         """Let the epoch loop start, with an iterator whose next batch is the batch at `position`. Collective.
 
         If the samples are regrouped into batches of another size, only their order is taken from the record.
-        See `DataRecorder.move_to` for `assigned`.
+        See `DataRecorder.move_to` for `assigned` and `is_shared`.
         """
         recorder = self._recorder
         fetcher = self._loop._data_fetcher
@@ -206,7 +212,7 @@ class DataTracker:
         self._start = position.start
         recorder.load(position.record)
         if is_regrouped or not position.record:
-            recorder.move_to(position.index + 1, assigned=assigned)
+            recorder.move_to(position.index + 1, assigned=assigned, is_shared=is_shared)
         can_skip = all(is_standard_class(type(loader)) for loader in self._loaders)
         methods = [method for method in Method if can_skip or method is not Method.SKIP]
         on_batch = partial(self._session.status.enter_phase, Phase.STARTING)

@@ -512,12 +512,16 @@ class FitCall(SessionClient):
         if (point := self._point) is None:
             self._data.start_epoch(partial(on_run_start, fetcher))
             return
-        assigned = point.own.data.record if point.own.data is not None and self._global_batch is not None else b""
+        assigned = point.own.data.record if point.own.data is not None else b""
         if (point.world_size, point.shared.num_batches) != (trainer.world_size, trainer.num_training_batches):
             point = self._point = self._adapt_to_epoch(point)
         assert point.own.data is not None
         self._data.resume_epoch(
-            partial(on_run_start, fetcher), point.own.data, is_regrouped=self._is_regrouped, assigned=assigned
+            partial(on_run_start, fetcher),
+            point.own.data,
+            is_regrouped=self._is_regrouped,
+            assigned=assigned,
+            is_shared=self._global_batch is not None,
         )
         index = point.shared.batch_index
         vars(trainer.fit_loop.epoch_loop.batch_progress.current).update(

@@ -141,6 +141,7 @@ class LoopCall(LoopClient):
                 stack.enter_context(fallback.hold_final_rates())
             self._restore_outputs(start)
             stack.enter_context(override_value(cursor, "is_training", True))
+            stack.callback(cursor.inherited.clear)
             stack.callback(self._gradients.close)
             stack.callback(self._outside_input.close)
             stack.callback(state.sources.clear)
@@ -265,8 +266,9 @@ class LoopCall(LoopClient):
             iterable = fallback.advance_counters(iterable, self._state.offset or 0)
         restart = None if self._resume is None else self._resume.load_at_restart(current)
         if restart is not None and restart.is_complete:
+            cursor.inherit_now(current.name, iterable)
             return
-        items = current.cursor = Cursor(f"the loop in line {loop.line}", iter(iterable))
+        items = current.cursor = Cursor(f"the loop in line {loop.line}", iter(iterable), key=current.name)
         if not nest.depth:
             self._state.add_header_values(iterable, items.iterator)
         if self._resume is not None:

@@ -22,7 +22,7 @@ import threading
 import time
 import weakref
 from collections import deque
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from types import GeneratorType
 from typing import Any, cast
@@ -82,6 +82,8 @@ step_counts: dict[str, int] = {}
 """How often the current step has passed each name to `next`."""
 named: dict[str, Cursor] = {}
 """The cursors of the iterators that the program passes to `next`, by the text of that argument."""
+inherited: dict[str, list[tuple[bytes, RecoveryChecks]]] = {}
+"""After a position was lost, the arguments of `LoaderPass.inherit` for the loaders of the next cursor with each key."""
 _active: list[Cursor] = []
 """The cursors that are inside `next`, innermost last."""
 _recorders: dict[int, DataRecorder] = {}
@@ -161,6 +163,14 @@ def _exclude_time(reader: Cursor | None, began: float) -> None:
 def _forget_main_thread() -> None:
     global _main_thread
     _main_thread = None
+
+
+def inherit_now(key: str, iterable: Iterable[Any]) -> None:
+    """Apply `inherited` to a loop that will not run, because the code before its next run may build on that."""
+    if inherited.get(key):
+        rng = capture_rng()
+        next(Cursor(key, iter(iterable)), None)  # Only a batch shows which loaders are behind it.
+        restore_rng(rng)
 
 
 def advance_named(next_: Callable[..., Any], text: str, iterator: Any, *default: Any) -> Any:
@@ -292,6 +302,13 @@ class LoaderPass:
         finally:
             attributes.update(replaced)
 
+    def inherit(self, record: bytes, checks: RecoveryChecks) -> None:
+        """Give the loader what training had assigned to it in a record, which the sampler and the workers must see."""
+        if self.recorder.inherit(self.loader, record, checks) and not self.count:
+            self.iterator = None  # This ends its workers, unless they are persistent.
+            self.recorder.start_epoch(self.loader)
+            self.iterator, self.length = self.reopen(), find_length(self.loader)
+
     def remember(self) -> None:
         """Keep the recorder for the loader's next pass."""
         key = id(self.loader)
@@ -375,6 +392,7 @@ class Cursor:
 
     Args:
         is_owner: If False, the iterator ends when the program drops it, provided that it supports weak references.
+        key: Identifies the cursor in `inherited`, if its name does not.
 
     Attributes:
         name: The iterator, as messages name it.
@@ -387,8 +405,8 @@ class Cursor:
         feed: The queue from which the iterator has last taken a batch of another thread.
     """
 
-    def __init__(self, name: str, iterator: Iterator[Any], *, is_owner: bool = True) -> None:
-        self.name = name
+    def __init__(self, name: str, iterator: Iterator[Any], *, is_owner: bool = True, key: str = "") -> None:
+        self.name, self._key = name, key or name
         self.count = 0
         uses: dict[int, _LoaderUse] = {}
         self._uses = uses
@@ -545,6 +563,8 @@ class Cursor:
             use = self._uses[id(current.loader)] = _LoaderUse(get_current)
             if self._unread and self._start_replay is not None:
                 use.replay = self._start_replay(current, self._unread.pop(0))
+            elif records := inherited.get(self._key):
+                current.inherit(*records.pop(0))
         elif use.current is not current:
             use.lengths.append(use.current.count)
             use.get_current = get_current

@@ -25,7 +25,7 @@ from disttrain_runtime.checkpoint.framework.calls import LoopEntry
 from disttrain_runtime.errors import EntrypointError, InexactRecoveryError, PositionError, RecoveryError
 from disttrain_runtime.instrumentation.observer import resume_saves
 from disttrain_runtime.integrations.loops import fallback, initial_values
-from disttrain_runtime.integrations.loops.cursor import Cursor
+from disttrain_runtime.integrations.loops.cursor import Cursor, inherited
 from disttrain_runtime.integrations.loops.layers import keep_own_state, list_layers, needs_variables
 from disttrain_runtime.integrations.loops.nest import LoopNest, OpenLoop
 from disttrain_runtime.integrations.loops.position import CursorPosition, IterationStart, LoopPosition, OpenLoopPosition
@@ -317,6 +317,9 @@ class Resume:
         restore_rng(self.position.rng)
         if self._restart is not None:
             fallback.renew_privacy_noise()
+            cursors = {each.name: each.cursor for each in self.position.loops if each.cursor}
+            for key, position in (cursors | self.position.sources.iterators).items():
+                inherited[key] = [(each.record, session.checks) for each in position.loaders]
         state.sources.clear()
         self._on_loaded()
 

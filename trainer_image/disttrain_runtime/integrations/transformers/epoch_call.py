@@ -279,7 +279,7 @@ class EpochTrainerCall(TrainerCall):
             )
         if self._has_new_batching or self._loop.recorder.batches != self._loop.position.batches:
             recorder, is_shared = self._loop.recorder, self._loop.global_batch is not None
-            recorder.move_to(self._loop.position.batches, assigned=recorder.capture() if is_shared else b"")
+            recorder.move_to(self._loop.position.batches, assigned=recorder.capture(), is_shared=is_shared)
         epoch = self._loop.position.epoch
         return data.resume_epoch(
             self._session, self._loop.recorder, self._loop.loader, epoch, trainer.get_resumed_dataloader

@@ -6,6 +6,9 @@ observed in full in the first load of each epoch, and for replaced members in ev
 An epoch depends on two versions: the sampler and the workers read the members when the epoch starts, and a dataset
 without workers reads them for each batch. `DataRecorder` therefore puts back the former before it opens the loader,
 and the later changes after the first batch.
+
+After a resize, an assignment may hold one rank's share of the data. It is then only repeated for a member whose first
+value is the same as in the process that has made it.
 """
 
 from __future__ import annotations
@@ -13,25 +16,29 @@ from __future__ import annotations
 import copy
 import threading
 import weakref
-from collections.abc import MutableMapping
+from collections.abc import Collection, Iterator, MutableMapping
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
+from itertools import islice
 from typing import Any, NamedTuple
 
 import torch
 import xxhash
 from torch import nn
-from torch.utils.data import DataLoader, Sampler
+from torch.utils.data import DataLoader, IterableDataset, Sampler
 from torch.utils.weak import WeakIdKeyDictionary
 
 from disttrain_runtime.rank import training_start
-from disttrain_runtime.recovery.data.attributes import list_fixed_parts
+from disttrain_runtime.rank.checks import Deviation, RecoveryChecks
+from disttrain_runtime.recovery.data.attributes import list_parts
 from disttrain_runtime.recovery.data.digests import digest_contents
 from disttrain_runtime.recovery.rank_state import from_bytes, join_parts, split_parts, to_bytes
+from disttrain_runtime.recovery.tracking.classes import read_attributes
 from disttrain_runtime.recovery.tracking.contents import read_contents
 from disttrain_runtime.recovery.tracking.encoding import Decoder, Encoded, Encoder
 from disttrain_runtime.recovery.tracking.graph import ObjectGraph
 from disttrain_runtime.recovery.tracking.kinds import Kind, classify_type, copy_items, list_values, replace_items
+from disttrain_runtime.serialization.digests import summarize_names
 from disttrain_runtime.torch_compat.tensors import get_version
 
 _MAX_BYTES = 16 * 1024 * 1024
@@ -39,6 +46,8 @@ _MAX_NUMBERS = 1_000_000
 _MAX_WATCHED_NUMBERS = 65_536
 _MAX_ITEMS = 256
 """A longer container of anything but numbers holds samples."""
+_MAX_SAMPLED_ITEMS = 8
+_MAX_SAMPLED_DEPTH = 5
 _NUMBERS = (int, float)
 
 
@@ -49,11 +58,13 @@ class Member(NamedTuple):
         digest: By this, another process compares its own value. It leaves out the states of generators.
         data: The encoded value, or nothing if it cannot be copied.
         is_replaced: Whether it is another object than before. Otherwise it has changed in place.
+        origin: The result of `_digest_sample` for its first value, or 0 if that is unknown.
     """
 
     digest: int
     data: bytes = b""
     is_replaced: bool = True
+    origin: int = 0
 
 
 @dataclass(slots=True)
@@ -62,6 +73,7 @@ class _Owner:
 
     reference: weakref.ref[Any]
     seen: dict[str, tuple[int, object]]
+    origins: dict[str, int]
     earlier: dict[str, bool] = field(default_factory=dict)
     recent: dict[str, bool] = field(default_factory=dict)
     counters: set[str] = field(default_factory=set)
@@ -75,6 +87,10 @@ class _Owner:
         """The members, unless the object is gone or is left alone."""
         return {} if self.is_cache else getattr(self.reference(), "__dict__", {})
 
+    def get_origin(self, name: str) -> int:
+        """Return the value for `Member.origin`. A member that training adds counts as None before."""
+        return self.origins.get(name) or _digest_sample(None)
+
     def note_loaded(self, name: str, value: object) -> None:
         """Note that loading has changed a member."""
         if type(value) in _NUMBERS:
@@ -87,8 +103,24 @@ _last_seen: MutableMapping[Any, _Owner] = WeakIdKeyDictionary()
 """The history of each object, for a script that creates a new loader over the same dataset in each epoch."""
 
 
+def is_watched(value: object) -> bool:
+    """Return whether a recorder has found an object in its loader."""
+    return value in _last_seen
+
+
+def is_changed_by_loading(value: object, name: str) -> bool:
+    """Return whether a member of an object is known to be a cache or a position."""
+    owner = _last_seen.get(value) if is_watched(value) else None
+    return owner is not None and (owner.is_cache or name in owner.counters)
+
+
 class Assignments:
-    """The members that have changed outside of loading, in the objects that are reachable from one loader."""
+    """The members that have changed outside of loading, in the objects that are reachable from one loader.
+
+    Attributes:
+        is_newer_than_load: Whether training may have assigned something since the last batch was loaded.
+        has_written: Whether `restore` has changed a member since `load`.
+    """
 
     def __init__(self) -> None:
         self._owners: dict[str, _Owner] = {}
@@ -96,6 +128,9 @@ class Assignments:
         self._at_start: dict[str, Member] = {}
         self._latest: dict[str, Member] = {}
         self._before_load: list[tuple[_Owner, list[int]]] = []
+        self._has_news = self._is_divided_anew = self.is_newer_than_load = self.has_written = False
+        self._lost: list[str] = []
+        self._dropped: list[str] = []
 
     def fork(self) -> Assignments:
         """Return a copy for a further pass over the loader, which may overlap with the current one."""
@@ -106,21 +141,25 @@ class Assignments:
     def scan(self, loader: object, *, has_loaded: bool = False) -> None:
         """Note what has changed since the last call. With `has_loaded`, only the loader has run in between."""
         known, self._owners = self._owners, {}
-        for path, value in list_fixed_parts(loader).items():
+        for path, value in _list_fixed_parts(loader).items():
             with suppress(Exception):  # The script's objects may fail in any way when they are inspected.
                 if isinstance(value, DataLoader):
                     self._has_persistent_workers |= vars(value).get("persistent_workers", False)
                     continue
-                seen = {name: _identify(member) for name, member in vars(value).items()}
+                members = _list_members(vars(value))
+                seen = {name: _identify(member) for name, member in members.items()}
                 if (owner := known.get(path)) is None or owner.reference() is not value:
-                    owner = _last_seen[value].copy() if value in _last_seen else _Owner(weakref.ref(value), seen)
+                    owner = _last_seen[value].copy() if value in _last_seen else _create_owner(value, seen)
                 for name in [name for name in seen if seen[name] != owner.seen.get(name)]:
                     if not (has_loaded or training_start.has_stepped):
                         continue  # Each process makes its own set-up, which an edit may change.
+                    is_replaced = name not in owner.seen or seen[name][0] != owner.seen[name][0]
                     if has_loaded:
-                        owner.note_loaded(name, vars(value)[name])
-                    else:
-                        is_replaced = name not in owner.seen or seen[name][0] != owner.seen[name][0]
+                        owner.note_loaded(name, members[name])
+                    elif name in vars(value) or not is_replaced:  # A replaced item is a change of its container.
+                        # `LoaderAttributes` records a number with each load once it has changed.
+                        is_recorded = type(members[name]) in _NUMBERS and name in owner.recent
+                        self._has_news |= not (is_recorded or owner.is_cache or name in owner.counters)
                         owner.recent[name] = is_replaced or owner.recent.get(name, False)
                 owner.seen = seen
                 self._owners[path] = _last_seen[value] = owner
@@ -140,7 +179,7 @@ class Assignments:
                 is_new = id(value) not in before[index : index + 1] and name not in owner.counters
                 if is_new and _identify(value) != owner.seen.get(name):
                     owner.note_loaded(name, value)
-        self._before_load = []
+        self._before_load, self._has_news = [], False
 
     def start_epoch(self, loader: object) -> None:
         """Copy the members that have changed so far."""
@@ -156,50 +195,114 @@ class Assignments:
         if loader is not None and threading.current_thread() is threading.main_thread():
             self.scan(loader)
             self._latest = self._read(is_recent=True)
-        return [{key: tuple(each) for key, each in members.items()} for members in (self._at_start, self._latest)]
+        tables = [{key: tuple(each) for key, each in members.items()} for members in (self._at_start, self._latest)]
+        return [*tables, self._has_news and bool(self._latest)]
 
-    def load(self, saved: list[Any] | None) -> None:
-        """Take over the result of `capture`, or forget all values."""
+    def load(self, saved: list[Any] | None, *, is_divided_anew: bool = False) -> None:
+        """Take over the result of `capture`, or forget all values. Each rank may now have another share of the data."""
         saved = saved or [{}, {}]
-        self._at_start, self._latest = ({key: Member(*each[key]) for key in each} for each in saved)
+        self._at_start, self._latest = ({key: Member(*each[key]) for key in each} for each in saved[:2])
+        self.is_newer_than_load, self._is_divided_anew = any(saved[2:]), is_divided_anew
+        self.has_written, self._dropped = False, []
 
     def _read(self, *, is_recent: bool) -> dict[str, Member]:
         members = {}
         for path, owner in self._owners.items():
-            attributes = owner.attributes
-            names = ((owner.earlier | owner.recent).keys() & attributes.keys()) - owner.counters
-            # `LoaderAttributes` restores the numbers of an object whose other members stay.
-            if all(type(attributes[name]) in _NUMBERS for name in names):
-                continue
-            for name, is_replaced in (owner.recent if is_recent else owner.earlier).items():
-                if name in names and (member := _encode(attributes[name])):
-                    members[f"{path}.{name}"] = member._replace(is_replaced=is_replaced)
+            changes = owner.recent if is_recent else owner.earlier
+            live = _list_members(owner.attributes) if changes else {}
+            for name in (changes.keys() & live.keys()) - owner.counters:
+                # The script usually has a variable for a large item, through which that is restored later.
+                if (member := _encode(live[name])) and (member.data or name in owner.attributes):
+                    member = member._replace(is_replaced=changes[name], origin=owner.get_origin(name))
+                    members[f"{path}.{name}"] = member
         return members
 
-    def restore(self, loader: object, *, is_start: bool) -> list[str]:
-        """Put back the members at the start of the epoch or the later ones, and return the paths of any that differ."""
-        lost = []
+    def restore(self, loader: object, *, is_start: bool) -> Collection[str]:
+        """Put back the members at the start of the epoch or the later ones, and return their paths."""
+        self._lost = []
         self.scan(loader)
-        for key, saved in sorted((self._at_start if is_start else self._latest).items()):
+        members = self._at_start if is_start else self._latest
+        for key, saved in sorted(members.items()):
             path, _, name = key.rpartition(".")
             if (owner := self._owners.get(path)) is None or (value := owner.reference()) is None:
                 continue
+            live = _encode(_list_members(vars(value)).get(name))
+            # The script may have made the same assignment again, and other variables may refer to that value.
+            is_equal = live is not None and live.digest == saved.digest
+            if self._is_divided_anew and not is_equal and saved.origin != owner.get_origin(name):
+                self._dropped.append(key.lstrip("."))
+                del members[key]
+                continue
             (owner.earlier if is_start else owner.recent)[name] = saved.is_replaced
+            owner.origins[name] = saved.origin or owner.get_origin(name)
+            owner.counters.discard(name)
             # Persistent workers have copied the dataset before any of this was assigned.
             if is_start and self._has_persistent_workers and not isinstance(value, Sampler):
                 self._latest.setdefault(key, saved)
-                continue
-            # The script may have made the same assignment again, and other variables may refer to that value.
-            if (live := _encode(vars(value).get(name))) and live.digest == saved.digest:
-                continue
-            if live:  # The epoch may have to be opened once more.
-                self._at_start.setdefault(key, live._replace(is_replaced=saved.is_replaced))
-            if not _assign(vars(value), name, saved):
-                lost.append(key.lstrip("."))
-                self._latest.setdefault(key, saved)  # The script may still assign it on its way to the position.
-            owner.seen[name] = _identify(vars(value).get(name))
-            self.scan(loader)  # The next member may belong to the new value.
-        return lost
+            elif not is_equal:
+                self.has_written = True
+                if live:  # The epoch may have to be opened once more.
+                    self._at_start.setdefault(key, saved._replace(digest=live.digest, data=live.data))
+                if not _assign(vars(value), name, saved):
+                    self._lost.append(key.lstrip("."))
+                    self._latest.setdefault(key, saved)  # The script may still assign it on its way to the position.
+                owner.seen[name] = _identify(_list_members(vars(value)).get(name))
+                self.scan(loader)  # The next member may belong to the new value.
+        return members.keys()
+
+    def finish_restore(self, loader: object, checks: RecoveryChecks) -> None:
+        """Put back the latest members, and report those that differ."""
+        self.restore(loader, is_start=False)
+        self._has_news = self.is_newer_than_load
+        if self._lost:
+            checks.add_not_restored(f"what training has assigned to the loader's {summarize_names(self._lost)}")
+        if names := summarize_names(sorted(set(self._dropped))):
+            lost = f"what training has assigned to the loader's {names}, which may depend on the number of ranks"
+            checks.add_not_restored(lost, kind=Deviation.CHOSEN)
+
+
+def _is_stream(value: Any) -> bool:
+    return IterableDataset in type(value).__mro__
+
+
+def _list_fixed_parts(root: object) -> dict[str, Any]:
+    return {path: part for path, part in list_parts(root, _is_stream).items() if not _is_stream(part)}
+
+
+def _list_members(attributes: dict[str, Any]) -> dict[str, Any]:
+    """Add the tensors and arrays in short tuples and lists, such as the labels of a `TensorDataset`."""
+    return attributes | {
+        f"{name}[{index}]": item
+        for name, value in attributes.items()
+        if type(value) in (tuple, list) and len(value) <= _MAX_SAMPLED_ITEMS
+        for index, item in enumerate(value)
+        if classify_type(type(item)) in (Kind.TENSOR, Kind.ARRAY)
+    }
+
+
+def _create_owner(value: Any, seen: dict[str, tuple[int, object]]) -> _Owner:
+    origins = {name: _digest_sample(member) for name, member in _list_members(vars(value)).items()}
+    return _Owner(weakref.ref(value), seen, origins)
+
+
+def _digest_sample(value: Any) -> int:
+    """Return a digest of the sizes and the first items of a value, at a cost that does not grow with its size."""
+    with suppress(Exception):  # A tensor may have no data.
+        return xxhash.xxh3_64_intdigest(repr(list(islice(_list_sample(value, 0), _MAX_ITEMS))).encode())
+    return 1
+
+
+def _list_sample(value: Any, depth: int) -> Iterator[object]:
+    kind = classify_type(type(value))
+    yield value if type(value) in (bool, int, float, str) else type(value).__name__
+    if kind in (Kind.TENSOR, Kind.ARRAY):
+        yield tuple(value.shape), value[(slice(2),) * value.ndim].tolist()
+    elif depth < _MAX_SAMPLED_DEPTH:
+        if is_container := kind in (Kind.CONTAINER, Kind.TUPLE):
+            yield len(value)
+        public = (item for name, item in read_attributes(value).items() if not name.startswith("_"))
+        for item in islice(list_values(value) if is_container else public, _MAX_SAMPLED_ITEMS):
+            yield from _list_sample(item, depth + 1)
 
 
 def _identify(value: Any) -> tuple[int, object]:
@@ -239,7 +342,7 @@ def _encode(value: Any) -> Member | None:
             return Member(digest_contents([encoded.text, *encoded.tensors]), data)
         if kind in (Kind.TENSOR, Kind.ARRAY):
             return Member(digest_contents(value))
-    parts = list_fixed_parts(value).values() if callable(value) or kind is Kind.CONTAINER else ()
+    parts = _list_fixed_parts(value).values() if callable(value) or kind is Kind.CONTAINER else ()
     names = [getattr(part, "__qualname__", type(part).__qualname__) for part in parts if callable(part)]
     return Member(digest_contents(names)) if names else None
 
@@ -254,12 +357,14 @@ def _assign(attributes: dict[str, Any], name: str, member: Member) -> bool:
         text, *tensors = split_parts(member.data)
         decoder = Decoder(ObjectGraph({}, {}), torch.device("cpu"), {})
         new = decoder.decode("", Encoded(text.decode(), list(map(from_bytes, tensors))))
-        live: Any = attributes.get(name)
+        live: Any = _list_members(attributes).get(name)
         kind = classify_type(type(new)) if type(new) is type(live) and not member.is_replaced else None
         if kind is Kind.CONTAINER:
             replace_items(live, copy_items(new))
         elif kind in (Kind.TENSOR, Kind.ARRAY) and (live.shape, live.dtype) == (new.shape, new.dtype):
             live[...] = new
+        elif name.endswith("]"):  # An item can only be changed in place.
+            return False
         else:
             attributes[name] = new
         return True

@@ -319,7 +319,7 @@ def find_kept_iterators(root: object, state: str) -> dict[int, Any]:
     """
     children: list[Any] = []
     with suppress(Exception):  # The script's objects may fail in any way when they are inspected.
-        children.extend(child for node in _walk(root, ()) for child in _list_children(node.value).values())
+        children.extend(child for part in list_parts(root).values() for child in _list_children(part).values())
         inner = children
         for _ in range(_MAX_ITERATOR_DEPTH):  # An iterator such as `map` has no attributes, but refers to its source.
             inner = gc.get_referents(*(each for each in inner if _may_hold_iterator(each)))
@@ -338,38 +338,16 @@ def _has_state(loader: Any, digest: int) -> bool:
     return False
 
 
-def list_reachable(root: object) -> list[Any]:
-    """Return a loader or a dataset, and the objects that it consists of."""
-    values: list[Any] = []
-    with suppress(Exception):  # The script's objects may fail in any way when they are inspected.
-        values.extend(node.value for node in _walk(root, ()))
-    return values
+def list_parts(root: object, is_leaf: Callable[[Any], bool] | None = None) -> dict[str, Any]:
+    """Return a loader or a dataset, and the objects that it consists of, by their paths.
 
-
-def list_fixed_parts(root: object) -> dict[str, Any]:
-    """Return the objects of `list_reachable` by their paths, without streams and what only they or functions hold."""
+    With `is_leaf`, it enters neither those objects nor functions, which may lead to unrelated ones.
+    """
+    is_closed = None if is_leaf is None else lambda value: type(value) in (FunctionType, MethodType) or is_leaf(value)
     parts: dict[str, Any] = {}
-
-    def is_stream(value: Any) -> bool:
-        return IterableDataset in type(value).__mro__
-
     with suppress(Exception):  # The script's objects may fail in any way when they are inspected.
-        for node in _walk(root, (), lambda value: is_stream(value) or type(value) in (FunctionType, MethodType)):
-            if not is_stream(node.value):
-                parts[node.path] = node.value
+        parts.update((node.path, node.value) for node in _walk(root, (), is_closed))
     return parts
-
-
-def list_members(root: object, is_leaf: Callable[[Any], bool]) -> list[Any]:
-    """Do the same as `list_reachable`, but enter neither leaves nor functions, which may lead to unrelated objects."""
-
-    def is_closed(value: Any) -> bool:
-        return type(value) in (FunctionType, MethodType, partial) or is_leaf(value)
-
-    values: list[Any] = []
-    with suppress(Exception):  # The script's objects may fail in any way when they are inspected.
-        values.extend(node.value for node in _walk(root, (), is_closed))
-    return values
 
 
 def _walk(root: object, excluded: Sequence[object], is_leaf: Callable[[Any], bool] | None = None) -> Iterator[_Node]:

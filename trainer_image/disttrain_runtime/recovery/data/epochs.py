@@ -15,7 +15,7 @@ from typing import Any
 
 from torch.utils.weak import WeakIdKeyDictionary
 
-from disttrain_runtime.recovery.data.attributes import list_reachable
+from disttrain_runtime.recovery.data.attributes import list_parts
 from disttrain_runtime.system.patching import Feature, Patch, Scope
 
 _LOAD_STATE = Patch("datasets:IterableDataset.load_state_dict", feature=Feature.RECOVERY, scope=Scope.BLOCK)
@@ -28,20 +28,9 @@ def is_hf_stream(value: object) -> bool:
     return issubclass(type(value), getattr(sys.modules.get("datasets.iterable_dataset"), "IterableDataset", ()))
 
 
-def _find_streams(root: object) -> list[Any]:
-    return list(filter(is_hf_stream, list_reachable(root))) if "datasets" in sys.modules else []
-
-
-class StreamEpochs:
-    """The present epochs of the streams that a loader reads."""
-
-    def __init__(self, loader: object) -> None:
-        self._epochs = [(stream, stream.epoch) for stream in _find_streams(loader)]
-
-    def restore(self) -> None:
-        """Undo what loading or reading has done to them since."""
-        for stream, epoch in self._epochs:
-            stream.set_epoch(epoch)
+def find_streams(root: object) -> list[Any]:
+    """Return the streams of Hugging Face in a loader or a dataset."""
+    return list(filter(is_hf_stream, list_parts(root).values())) if "datasets" in sys.modules else []
 
 
 def _load_unless_outdated(stream: Any, state_dict: Mapping[str, Any]) -> None:
@@ -75,6 +64,6 @@ def ignore_outdated_states(root: object) -> Iterator[None]:
     Putting the epoch back afterward would be too late, because all workers share it.
     """
     with ExitStack() as stack:
-        for stream in _find_streams(root):
+        for stream in find_streams(root):
             stack.enter_context(_LOAD_STATE.replace(_build_load, owner=stream))
         yield

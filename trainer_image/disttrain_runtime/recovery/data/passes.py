@@ -26,7 +26,6 @@ from disttrain_runtime.rank.checks import RecoveryChecks
 from disttrain_runtime.recovery.data.attributes import Values
 from disttrain_runtime.recovery.data.draws import Draw, DrawLog
 from disttrain_runtime.recovery.data.states import decode_state, encode_state, has_collective_state, has_state
-from disttrain_runtime.recovery.data.waiting import WrappedStreams
 from disttrain_runtime.recovery.data.workers import (
     LOADED_STATES,
     DatasetReader,
@@ -48,6 +47,8 @@ _MAX_POINTS = 1024
 """Bounds the memory of a pass whose batches the recorder does not see."""
 _expected: MutableMapping[Any, PassTracker] = WeakIdKeyDictionary()
 """The tracker of each loader's next pass, until that has yielded a batch."""
+_begun: deque[tuple[int, int]] = deque([(0, 0)], maxlen=64)
+"""The number of each recent pass in this process, and the `id` of its loader."""
 
 
 class Method(IntEnum):
@@ -147,13 +148,32 @@ def list_nested_loaders(owner: object) -> list[Any]:
     return [value for value in getattr(owner, "__dict__", {}).values() if issubclass(type(value), DataLoader)]
 
 
+def count_passes() -> int:
+    """Return how many passes any loaders have begun since the first one was followed."""
+    return _begun[-1][0]
+
+
+def list_begun_loaders(count: int) -> list[int]:
+    """Return the `id` of each loader that has begun a pass since `count_passes` has returned this number."""
+    return [identity for number, identity in tuple(_begun) if number > count] if count_passes() > count else []
+
+
 def _find_tracker(loader: Any, is_required: bool) -> PassTracker | None:
+    _begun.append((count_passes() + 1, id(loader)))
     if loader in _expected:
         return _expected[loader]
     for original, tracker in list(_expected.items()):
         if tracker.origin.is_copy and original.dataset is loader.dataset:
             return tracker
     return PassTracker() if is_required else None
+
+
+def _begin_pass(loader: Any, *, keep_position: bool) -> Any:
+    """Prepare for a pass over a loader, which may only wrap others, and return the result of `unwrap_loader`."""
+    compat.hook_iterators(_find_tracker)
+    inner = unwrap_loader(loader)
+    LOADED_STATES.forget([inner, getattr(inner, "dataset", inner)], keep_position=keep_position)
+    return inner
 
 
 def _may_split_batches(loader: Any) -> bool:
@@ -169,6 +189,7 @@ class PassTracker:
         stride: How many batches of the inner loader make one batch of the outer one.
         prefix: Batches to yield before the batches of the pass.
         indices: The samples of the last batch, if the sampler yields lists of integers.
+        counts: The result of `read_counts` after the last batch of a stream.
     """
 
     def __init__(self) -> None:
@@ -176,6 +197,7 @@ class PassTracker:
         self.stride = 1
         self.prefix: list[Any] = []
         self.indices: tuple[int, ...] = ()
+        self.counts: dict[str, int] = {}
         self._requested: deque[tuple[int, ...]] = deque(maxlen=_MAX_POINTS)
         self._start = self._point = _Point()
         self._points: dict[int, _Point] = {}
@@ -190,8 +212,6 @@ class PassTracker:
         self._is_ordered_stream = False
         self._is_random = False
         self._is_resumed = False
-        self._streams = WrappedStreams()
-        """The streams of a loader that saves their state itself and has no workers."""
         self._outdated: set[int] = set()
         """The workers whose `WorkerBatch.is_outdated` was set in their last consumed batch."""
         self._is_idle = False
@@ -201,8 +221,7 @@ class PassTracker:
 
     def start(self, loader: Any, batches: int) -> None:
         """Follow the next pass of a loader, of which the framework skips `batches` by itself."""
-        inner = unwrap_loader(loader)
-        LOADED_STATES.forget([inner, getattr(inner, "dataset", inner)], keep_position=True)
+        inner = _begin_pass(loader, keep_position=True)
         if not isinstance(inner, DataLoader):
             return
         if (idle := _expected.get(inner)) and idle._is_idle:
@@ -234,7 +253,7 @@ class PassTracker:
     @property
     def has_outdated_state(self) -> bool:
         """Whether the loader's own `state_dict` holds the outdated position of a stream. See `WrappedStreams`."""
-        return bool(self._outdated) or self._streams.is_outdated
+        return bool(self._outdated)
 
     def read_state(self, loader: Any) -> Any:
         """Return the `state_dict` of a loader and the states of its workers. Raises LookupError if it is of no use."""
@@ -279,9 +298,8 @@ class PassTracker:
         if self.origin.seed is None or not (self._is_resumed or self.reuses_workers):
             self.origin.seed = seed
         self._get_iterator = weakref.ref(iterator)
-        if not (loader.num_workers or (self._saves_stream if is_stream(loader) else has_state(loader.dataset))):
-            return self.origin.seed, None
-        if compat.reads_own_batches(iterator):
+        has_reader = loader.num_workers or is_stream(loader) or has_state(loader.dataset)
+        if not has_reader or compat.reads_own_batches(iterator):
             return self.origin.seed, None
         if len(self._point.states) != (count := max(1, loader.num_workers)):
             self._point = _Point(self._point.worker % count, (WorkerState(),) * count)
@@ -332,19 +350,17 @@ class PassTracker:
             loader, self._get_loader = self._get_loader(), None
             if loader is not None and _expected.get(loader) is self:
                 del _expected[loader]
-            if loader is not None and not (self._saves_stream or loader.num_workers):
-                self._streams = WrappedStreams(loader.dataset)
         if self.prefix:
             return self.prefix.pop(0)
         point = self._point
         batch = load()
-        self._streams.update()
         self.indices = self._requested.popleft() if self._requested else ()
         self._points[self._count] = point
         self._points.pop(self._count - _MAX_POINTS * self.stride, None)
         self._count += 1
         if not isinstance(batch, WorkerBatch):
             return batch
+        self.counts = batch.counts
         (self._outdated.add if batch.is_outdated else self._outdated.discard)(batch.worker)
         worker, states = point.worker, list(point.states)
         while self._is_ordered_stream and worker != batch.worker and states[worker].has_begun:
@@ -381,7 +397,8 @@ class PassTracker:
         if not needs_state and not (inner.num_workers and is_recorded):
             return True
         states = self._points.get(index * self.stride, _Point()).states
-        if len(states) != max(1, inner.num_workers) or (is_stream(inner) and index < inner.num_workers):
+        # The state of a stream's worker is one batch old, and only one that is past its start shows a lost count.
+        if len(states) != max(1, inner.num_workers) or (is_stream(inner) and index < 2 * inner.num_workers):
             return False
         return not needs_state or all(state.dataset for state in states if state.has_begun)
 
@@ -391,8 +408,7 @@ class PassTracker:
         """Return a tracker with which the next pass of a loader starts at a batch."""
         new = PassTracker()
         new.origin, new._start, new._point, new._is_resumed = replace(self.origin), self._start, self._start, True
-        inner = unwrap_loader(loader)
-        LOADED_STATES.forget([inner, getattr(inner, "dataset", inner)], keep_position=False)
+        inner = _begin_pass(loader, keep_position=False)
         if not isinstance(inner, DataLoader) or method is Method.CUSTOM:
             return new
         compat.reset_loader(inner)

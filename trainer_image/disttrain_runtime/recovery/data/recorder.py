@@ -2,8 +2,9 @@
 
 The batch that follows a failure has never been seen, so it cannot be verified. The loader is therefore returned to a
 position just before the last completed step, and must yield that step's batches again. Loading may draw random numbers,
-and a loader may read one batch ahead, so the last two loads are repeated with the state that they had. The
-earlier batches are not loaded, unless the loader has no other `Method` or the batches differ.
+and a loader may read one batch ahead, so the last two loads are repeated with the state that they had. So is
+a load in which a loader has begun another pass, as the shorter of two does, if the epoch is read again. The earlier
+batches are not loaded, unless the loader has no other `Method` or the batches differ.
 
 A client calls `start_epoch`, puts `begin_load` and `end_load` around its loading, and keeps the result of `capture`
 with each sync point and checkpoint. After a recovery it calls `load`, `resume` and `finish_resume`.
@@ -19,7 +20,7 @@ from collections import deque
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
-from itertools import islice
+from itertools import islice, pairwise
 from typing import Any
 
 import xxhash
@@ -32,22 +33,24 @@ from disttrain_runtime.rank import training_start
 from disttrain_runtime.rank.checks import Check, Deviation, RecoveryChecks
 from disttrain_runtime.recovery.data.assignments import Assignments
 from disttrain_runtime.recovery.data.attributes import LoaderAttributes, Values
+from disttrain_runtime.recovery.data.counts import is_behind
 from disttrain_runtime.recovery.data.digests import BatchDigests, batch_listeners
-from disttrain_runtime.recovery.data.epochs import StreamEpochs, ignore_outdated_states
+from disttrain_runtime.recovery.data.epochs import find_streams, ignore_outdated_states
 from disttrain_runtime.recovery.data.passes import (
     Method,
     PassTracker,
     Shift,
+    count_passes,
     has_loader_state,
     is_dispatcher,
     is_stream_without_state,
+    list_begun_loaders,
     unwrap_loader,
 )
-from disttrain_runtime.recovery.data.states import StateSchedule, decode_state, encode_state
+from disttrain_runtime.recovery.data.states import LoaderStates, decode_state, encode_state
 from disttrain_runtime.recovery.rank_state import capture_rng, join_parts, restore_rng, split_parts
 from disttrain_runtime.serialization.digests import summarize_names
 from disttrain_runtime.serialization.records import check_version, decode_record, encode_record
-from disttrain_runtime.torch_compat.data import is_torchdata_loader
 from disttrain_runtime.torch_compat.pytree import tree_leaves
 
 logger = logging.getLogger(__name__)
@@ -55,6 +58,7 @@ logger = logging.getLogger(__name__)
 RECORD_VERSION = 1
 """The version of `DataRecorder.capture`. Increase it with a change to the required fields or parts of a record."""
 _LOG_SECONDS = 10
+_MAX_PASS_STARTS = 16
 _NO_RECORD = "the data position (there is no earlier batch to compare with)"
 
 
@@ -79,11 +83,6 @@ def compare_batches(recorded: Mapping[str, int], live: Mapping[str, int], others
         return Match.EQUAL
     is_identified = others and any(all(other.get(name) != recorded[name] for other in others) for name in equal)
     return Match.SAME_SAMPLES if is_identified else Match.DIFFERENT
-
-
-def _differs_repeatably(recorded: Mapping[str, int], first: Mapping[str, int], second: Mapping[str, int]) -> bool:
-    """Return whether two loads are equal, or agree on a field that differs from the record, such as the labels."""
-    return first == second or any(digest == second.get(name) != recorded.get(name) for name, digest in first.items())
 
 
 @dataclass(frozen=True, slots=True)
@@ -136,6 +135,7 @@ class _Load:
     count: int = 1
     unread: BatchDigests | None = None
     samples: str = ""
+    counts: dict[str, int] = field(default_factory=dict)
 
     def read_digests(self) -> dict[str, int]:
         if self.unread is not None:
@@ -153,6 +153,7 @@ class _SavedLoad:
         numbers: The loader's attributes other than generators, by their paths.
         generators: The index of the part for each generator among the attributes, by its path.
         samples: A digest of the indices of the last batch's samples, or an empty string if they are unknown.
+        counts: The result of `read_counts` for each stream after that batch.
     """
 
     first: int
@@ -162,6 +163,7 @@ class _SavedLoad:
     numbers: Values
     generators: dict[str, int]
     samples: str = ""
+    counts: dict[str, int] = field(default_factory=dict)
 
     @classmethod
     def from_load(cls, load: _Load, parts: dict[bytes, int]) -> _SavedLoad:
@@ -178,13 +180,14 @@ class _SavedLoad:
             numbers={path: value for path, value in load.values.items() if not isinstance(value, str)},
             generators={path: add(value.encode()) for path, value in load.values.items() if isinstance(value, str)},
             samples=load.samples,
+            counts=load.counts,
         )
 
     def to_load(self, parts: Sequence[bytes]) -> _Load:
         """Invert `from_load`."""
         values = self.numbers | {path: parts[index].decode() for path, index in self.generators.items()}
         rng = join_parts(*(parts[index] for index in self.rng))
-        return _Load(self.first, rng, values, self.digests, self.count, samples=self.samples)
+        return _Load(self.first, rng, values, self.digests, self.count, samples=self.samples, counts=self.counts)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -196,6 +199,7 @@ class _Header:
         epoch_start: The generators and the loader's attributes at the start of the epoch.
         latest: The loader's attributes when the record was taken.
         loads: The first load of the epoch and the last `num_kept`.
+        pass_starts: The later loads in which a loader has begun its present pass, and so has drawn its order.
     """
 
     version: int = RECORD_VERSION
@@ -204,6 +208,7 @@ class _Header:
     latest: _SavedLoad
     loads: list[_SavedLoad]
     num_kept: int = 2
+    pass_starts: list[_SavedLoad] = field(default_factory=list)
 
 
 class DataRecorder:
@@ -232,16 +237,15 @@ class DataRecorder:
         self._next = _Load()
         self._loads: list[_Load] = []
         """The first load of the epoch and the last `num_kept`."""
+        self._pass_starts: dict[int, _Load] = {}
+        """See `_Header.pass_starts`. The key is the `id` of the loader, or negative until `resume` has repeated it."""
+        self._num_passes = 0
         self._values: Values = {}
         """The attributes at the latest `capture`."""
         self._passes: list[PassTracker] = []
         self._reads_ahead = False
         self._has_states = False
-        self._states: dict[int, bytes] = {}
-        """The recent states of loaders with a `state_dict`, by the index of the batch that follows."""
-        self._schedule: StateSchedule | None = None
-        self._without_states = range(0)
-        """The indices at which no state is taken, because some workers have yet to yield a batch and report theirs."""
+        self._states = LoaderStates({})
         self._is_live = False
         """Whether the loader is in the recorded state, which it is not between `load` and `finish_resume`."""
         self._has_iterated = False
@@ -258,8 +262,6 @@ class DataRecorder:
         self._has_states = all(map(has_loader_state, self._loaders))
         if any(map(is_stream_without_state, self._loaders)):
             self._checks.has_stream_without_state = True
-        # Any other `state_dict` may communicate, so all ranks must call it for the same batches.
-        self._schedule = StateSchedule() if all(map(is_torchdata_loader, self._loaders)) else None
 
     @property
     def _loaders(self) -> list[Any]:
@@ -293,11 +295,11 @@ class DataRecorder:
         self._passes = [PassTracker() for _ in self._loaders]
         for tracker, part in zip(self._passes, self._loaders, strict=True):
             tracker.start(part, batches)
-        self._states = {}
-        self._begin_states(batches)
+        self._states = LoaderStates({})
+        self._states.begin(self._loaders, batches)
         self._attributes.start_epoch()
         self._start = _Load(rng=capture_rng())
-        self._loads = []
+        self._loads, self._pass_starts = [], {}
         self.batches = batches
         self._is_live = True
         self._has_iterated = True
@@ -309,24 +311,14 @@ class DataRecorder:
                 tracker.set_index(self.batches)
         self._record_states(self.batches)
         self._next = _Load(self.batches, capture_rng(), self._attributes.capture())
+        self._num_passes = count_passes()
         self._assignments.begin_load()
 
-    def _begin_states(self, first: int) -> None:
-        """Prepare to take the states of a pass that starts at a batch."""
-        workers = max((part.num_workers for part in self._loaders), default=0) if self._schedule else 0
-        self._without_states = range(first + 1, first + workers)
-
     def _record_states(self, index: int) -> None:
-        def encode() -> bytes:
-            return encode_state(lambda: list(map(PassTracker.read_state, self._passes, self._loaders)))
-
-        if self._has_states and index not in self._states and index not in self._without_states:
-            state = self._schedule.take(encode) if self._schedule else encode()
-            self._states.update({index: state} if state and not self._has_outdated_state else {})
-
-    @property
-    def _has_outdated_state(self) -> bool:
-        return any(tracker.has_outdated_state for tracker in self._passes)
+        if self._has_states:
+            self._states.take(index, lambda: list(map(PassTracker.read_state, self._passes, self._loaders)))
+        if any(tracker.has_outdated_state for tracker in self._passes):
+            self._states.encoded.pop(index, None)
 
     def end_load(self, batch: Any) -> None:
         """Record the batch that was loaded since `begin_load`. This does not wait for the device."""
@@ -338,20 +330,16 @@ class DataRecorder:
             self._attributes.find(self._loader)
             self._assignments.scan(self._loader, has_loaded=True)
         self._attributes.find_positions(self._next.values)
-        self._next.unread, self._next.count, self._next.samples = digests, count, self._digest_samples()
-        self._loads = [*self._loads[:1], *self._loads[1:][1 - self.num_kept :], self._next]
+        load = self._next
+        load.unread, load.count = digests, count
+        load.samples, load.counts = _digest_samples(self._passes), _read_counts(self._passes)
+        self._pass_starts = _add_pass_starts(self._pass_starts, load, self._num_passes)
+        self._loads = [*self._loads[:1], *self._loads[1:][1 - self.num_kept :], load]
         self.batches += count
-        if 0 in self._states and self._has_outdated_state:  # It was taken before the streams could be examined.
-            del self._states[0]
-        first = self.first_repeated
-        for tracker in self._passes:
-            tracker.drop_before(first)
-        for index in [index for index in self._states if index <= first][:-1]:
-            del self._states[index]
-
-    def _digest_samples(self) -> str:
-        indices = [tracker.indices for tracker in self._passes]
-        return xxhash.xxh3_64_hexdigest(repr(indices).encode()) if indices and all(indices) else ""
+        if any(tracker.has_outdated_state for tracker in self._passes):
+            self._states.encoded.pop(0, None)  # It was taken before the streams could be examined.
+        for positions in (*self._passes, self._states):
+            positions.drop_before(self.first_repeated)
 
     @property
     def can_verify(self) -> bool:
@@ -390,9 +378,10 @@ class DataRecorder:
             latest=_SavedLoad.from_load(_Load(values=self._values), parts),
             loads=[_SavedLoad.from_load(load, parts) for load in self._loads],
             num_kept=self.num_kept,
+            pass_starts=[_SavedLoad.from_load(load, parts) for load in self._pass_starts.values()],
         )
         first = self.first_repeated
-        states = {index: state for index, state in self._states.items() if index <= first}
+        states = {index: state for index, state in self._states.encoded.items() if index <= first}
         others = {"states": states, "assigned": self._assignments.capture(self._loader if self._is_live else None)}
         passes = encode_state(lambda: {"passes": [each.capture(first) for each in self._passes], **others})
         return join_parts(encode_record(header), passes, *parts)
@@ -409,28 +398,34 @@ class DataRecorder:
         check_version("the position of the data loader", json.loads(encoded_header), RECORD_VERSION)
         header = decode_record(_Header, encoded_header)
         saved = decode_state(passes) if passes else {"passes": [], "states": {}}
-        self._passes, self._states = list(map(PassTracker.load, saved["passes"])), saved["states"]
+        self._passes, self._states = list(map(PassTracker.load, saved["passes"])), LoaderStates(saved["states"])
         self._assignments.load(saved.get("assigned"))
         self.batches, self.num_kept = header.batches, header.num_kept
         self._start = header.epoch_start.to_load(parts)
         self._values = header.latest.to_load(parts).values
         self._loads = [load.to_load(parts) for load in header.loads]
+        self._pass_starts = {-load.first: load.to_load(parts) for load in header.pass_starts}
         self._is_live = False
 
-    def move_to(self, batches: int, *, assigned: bytes = b"") -> None:
+    def move_to(self, batches: int, *, assigned: bytes = b"", is_shared: bool = False) -> None:
         """Let `resume` go to a position to which the recorded batches do not apply, as after a resize.
 
         Args:
             batches: The position.
-            assigned: A record whose assignments still apply, because all ranks draw from the same dataset.
+            assigned: A record from which to keep what training has assigned to the loader's objects.
+            is_shared: Whether all ranks are known to draw from the same dataset, so that all of that applies.
         """
         self.batches = batches
-        self._loads = []
-        self._passes = []
-        self._states = {}
-        self._values = {}
-        passes = split_parts(assigned)[1] if assigned else b""
-        self._assignments.load(decode_state(passes).get("assigned") if passes else None)
+        self._loads, self._pass_starts, self._passes, self._values = [], {}, [], {}
+        self._states = LoaderStates({})
+        self._assignments.load(_read_assigned(assigned), is_divided_anew=not is_shared)
+
+    def inherit(self, loader: object, record: bytes, checks: RecoveryChecks) -> bool:
+        """Put back only the assignments of a record, and return whether that has changed the loader's objects."""
+        self._assignments.load(_read_assigned(record), is_divided_anew=True)
+        self._assignments.restore(loader, is_start=True)
+        self._assignments.finish_restore(loader, checks)
+        return self._assignments.has_written
 
     def resume(self, group: Group, loader: object, source: EpochSource) -> Resumed:
         """Return the loader to the recorded position, and verify it. This changes the global generators. Collective.
@@ -459,7 +454,7 @@ class DataRecorder:
             methods.sort(key=lambda method: method is Method.STATE)
         self._attempts = []
         resumed, matches = self._try_methods(group, methods, source)
-        if matches[group.rank] is Match.DIFFERENT and self._is_noisy(resumed.batches):
+        if resumed.match is Match.DIFFERENT and _is_noisy(self._loads[-1], self._attempts, self._passes, resumed):
             resumed = replace(resumed, match=Match.SAME_SAMPLES)
         if Match.DIFFERENT in matches:
             matches = [Match(value) for value in group.all_gather_int(resumed.match)]
@@ -469,26 +464,20 @@ class DataRecorder:
                 f"the data loader of rank {wrong[0]} does not yield batch {self.batches} of the epoch again, so the "
                 "ranks restart with new loaders"
             )
-        self._report_position(matches[group.rank], _digest_last(resumed.batches))
+        differing = [] if resumed.match is Match.EQUAL else _list_differing(self._loads, _digest_last(resumed.batches))
+        _report_position(self._checks, matches[group.rank], self.batches, differing)
         if not all(tracker.origin.is_known for tracker in self._passes):  # One batch may be equal by chance.
             self._checks.add_unchecked("the random state of the data loader's workers")
         if any(_is_unordered(unwrap_loader(part)) for part in self._loaders):
             self._checks.add_unchecked("which batches a data loader with in_order=False had yielded")
         return resumed
 
-    def _is_noisy(self, batches: Sequence[Any]) -> bool:
-        """Return whether a batch that differs in all fields has the recorded samples, with other noise in each load."""
-        has_same_samples = bool(self._loads[-1].samples) and self._loads[-1].samples == self._digest_samples()
-        is_repeatable = len(self._attempts) > 1 and _differs_repeatably(self._loads[-1].digests, *self._attempts[-2:])
-        # A dataset that ignores its index and counts, or reads on in a file, differs in each load too.
-        tensors = [part for part in tree_leaves(batches[-1:]) if isinstance(part, Tensor)]
-        has_signal = any(tensor.is_floating_point() or tensor.dtype is uint8 for tensor in tensors)
-        return has_same_samples and has_signal and not is_repeatable
-
     def _can_use(self, method: Method, source: EpochSource) -> bool:
         if method is Method.STATE:
-            return self._has_states and bool(self._states)
+            return self._has_states and bool(self._states.encoded)
         if method is Method.SKIP:
+            if self._pass_starts and len(self._loaders) > 1:  # The position of the shorter one is in a later pass.
+                return False
             return self.first_repeated + source.shift.batches > 0 and all(
                 tracker.can_skip(part, self.first_repeated, is_recorded=bool(self._loads))
                 for tracker, part in zip(self._passes, self._loaders, strict=True)
@@ -506,18 +495,20 @@ class DataRecorder:
         digests = live._loads[-1].read_digests() if live._loads else {}
         match = compare_batches(recorded, digests, others)
         # The batch is not trained on again, so its augmentation matters only for workers, which keep their generators.
-        self._report_position(match, digests if getattr(loader, "num_workers", 0) else recorded)
+        differing = _list_differing(self._loads, digests) if getattr(loader, "num_workers", 0) else []
+        _report_position(self._checks, match, self.batches, differing)
         return Resumed(iterator, [], match)
 
     def _try_methods(self, group: Group, methods: list[Method], source: EpochSource) -> tuple[Resumed, list[Match]]:
         """Take the first method that yields the recorded batch on all ranks, or else the best one."""
-        passes, states = self._passes, self._states
-        epochs = StreamEpochs(self._loader)
+        passes, states = self._passes, self._states.encoded
+        epochs = [(stream, stream.epoch) for stream in find_streams(self._loader)]
         outcomes: dict[Method, Match] = {}
 
         def run(method: Method, *, is_final: bool) -> tuple[Resumed, list[Match]]:
-            self._passes, self._states = passes, dict(states)
-            epochs.restore()
+            self._passes, self._states = passes, LoaderStates(states)
+            for stream, epoch in epochs:  # Loading a state or reading may have changed it.
+                stream.set_epoch(epoch)
             best = min(outcomes.values()) if outcomes and method is Method.READ and not is_final else None
             try:
                 with ignore_outdated_states(self._loader):
@@ -534,7 +525,9 @@ class DataRecorder:
             if worst is not Match.DIFFERENT or not source.can_reopen:
                 return False
             is_untested = resumed.match is Match.DIFFERENT and len(self._attempts) == 1
-            return any(group.all_gather_int(is_untested and self._is_noisy(resumed.batches)))
+            return any(
+                group.all_gather_int(is_untested and _is_noisy(self._loads[-1], self._attempts, self._passes, resumed))
+            )
 
         for method in methods:
             if method is Method.READ and self.first_repeated and group.is_rank_zero:
@@ -574,17 +567,24 @@ class DataRecorder:
         self._attempts.append(_digest_last([batch for _, batch in batches]))
         if method <= Method.SKIP and self._loads:
             self._attributes.find_offsets(self._start.values | self._values)
-        return Resumed(iterator, [batch for _, batch in batches], compare(loads[-1]), head)
+        match = compare(loads[-1])
+        if method <= Method.SKIP and is_behind(_read_counts(self._passes), loads[-1].counts):
+            match = Match.DIFFERENT
+        elif self._assignments.is_newer_than_load and _has_same_samples(loads[-1], self._passes):
+            match = Match.EQUAL  # The batch was first loaded with values that no longer exist.
+        return Resumed(iterator, [batch for _, batch in batches], match, head)
 
     def _prepare(self, method: Method, first: int, source: EpochSource) -> None:
-        self._assignments.restore(self._loader, is_start=True)
+        assigned = self._assignments.restore(self._loader, is_start=True)
         self._passes = [
             tracker.prepare(part, method, first, source.shift, source.on_skip)
             for tracker, part in zip(self._passes, self._loaders, strict=True)
         ]
-        self._begin_states(first)
+        self._states.begin(self._loaders, first)
         self._attributes.find(self._loader)
-        self._attributes.restore_epoch_start(self._start.values)
+        # A loader that the script creates for each epoch has not seen these numbers change.
+        numbers = {path: number for path, number in self._attributes.read_numbers().items() if path in assigned}
+        self._attributes.restore_epoch_start(numbers | self._start.values)
         if self._start.rng:
             restore_rng(self._start.rng)
         source.rewind()
@@ -594,7 +594,7 @@ class DataRecorder:
         if method is Method.CUSTOM and source.custom:
             self._prepare(method, 0, source)
             return source.custom[0], source.custom[1]()
-        starts = {Method.STATE: max(self._states, default=0), Method.SKIP: self.first_repeated}
+        starts = {Method.STATE: max(self._states.encoded, default=0), Method.SKIP: self.first_repeated}
         first = starts.get(method, max(0, -source.shift.batches))
         # Accelerate's dispatcher completes the last batch of an epoch with samples of the first.
         needs_first = method is Method.SKIP and is_dispatcher(self._loader)
@@ -602,9 +602,8 @@ class DataRecorder:
         self._prepare(method, first, source)
         self._passes[0].prefix = prefix
         if method is Method.STATE:
-            for tracker, part, state in zip(
-                self._passes, self._loaders, decode_state(self._states[first]), strict=True
-            ):
+            states = decode_state(self._states.encoded[first])
+            for tracker, part, state in zip(self._passes, self._loaders, states, strict=True):
                 tracker.load_state(part, state)
         iterator = source.open()
         if self._loads and (method is Method.READ or any(tracker.is_skip_pending for tracker in self._passes)):
@@ -633,19 +632,22 @@ class DataRecorder:
 
     def _reload(self, iterator: Iterator[Any], first: int, source: EpochSource, *, logs: bool) -> Iterator[Any]:
         """Yield the index and the batch from `first` up to the position, and log the progress if that takes long."""
-        loads = {load.first: load for load in self._loads}
+        loads = {load.first: load for load in (*self._pass_starts.values(), *self._loads)}
         logged = time.monotonic()
         for index in range(first, self.batches):
             if index >= self.first_repeated:
                 self._record_states(index)
             if index in loads:
                 self._restore_load(loads[index])
+            num_passes = count_passes()
             self._assignments.begin_load()
             try:
                 batch = next(iterator)
             except StopIteration:
                 return
             self._assignments.end_load()
+            if index in loads:
+                self._pass_starts = _add_pass_starts(self._pass_starts, loads[index], num_passes)
             source.on_batch()
             if index == first:
                 self._assignments.scan(self._loader, has_loaded=True)
@@ -661,28 +663,68 @@ class DataRecorder:
                 )
             yield index, batch
 
-    def _report_position(self, match: Match, live: Mapping[str, int]) -> None:
-        if match is Match.UNKNOWN:
-            self._checks.add_unchecked(_NO_RECORD)
-        elif match is Match.DIFFERENT:
-            self._checks.add_not_restored(
-                f"the data position or the random augmentation (batch {self.batches} of the epoch differs when it is "
-                "loaded again)",
-                Check.DATA_POSITION,
-            )
-        else:
-            self._checks.add_passed(Check.DATA_POSITION)
-            if names := [name for name, digest in self._loads[-1].digests.items() if live.get(name) != digest]:
-                lost = f"the random augmentation of {summarize_names(names)}"
-                self._checks.add_not_restored(lost, kind=Deviation.RANDOM)
-
     def finish_resume(self) -> None:
         """Put back the attributes that have changed between the last load and `capture`."""
         training_start.has_stepped = True
-        if lost := self._assignments.restore(self._loader, is_start=False):
-            self._checks.add_not_restored(f"what training has assigned to the loader's {summarize_names(lost)}")
+        self._assignments.finish_restore(self._loader, self._checks)
         self._attributes.restore(self._values)
         self._is_live = True
+
+
+def _add_pass_starts(starts: dict[int, _Load], load: _Load, num_passes: int) -> dict[int, _Load]:
+    """Return `DataRecorder._pass_starts` after a load, given the result of `count_passes` before it."""
+    for identity in list_begun_loaders(num_passes) if load.first else ():
+        others = [item for item in starts.items() if item[0] not in (identity, -load.first)]
+        starts = dict([*others[1 - _MAX_PASS_STARTS :], (identity, load)])
+    return starts
+
+
+def _is_noisy(load: _Load, attempts: Sequence[Mapping[str, int]], passes: Sequence[PassTracker], last: Resumed) -> bool:
+    """Return whether a batch that differs in all fields has the recorded samples, with other noise in each attempt."""
+    # Noise would not let two attempts agree on a field that differs from the record, such as the labels.
+    is_repeatable = any(
+        first == second or any(first[name] == second.get(name) != load.digests.get(name) for name in first)
+        for first, second in pairwise(attempts[-2:])
+    )
+    # A dataset that ignores its index and counts, or reads on in a file, differs in each load too.
+    tensors = [part for part in tree_leaves(last.batches[-1:]) if isinstance(part, Tensor)]
+    has_signal = any(tensor.is_floating_point() or tensor.dtype is uint8 for tensor in tensors)
+    return _has_same_samples(load, passes) and has_signal and not is_repeatable
+
+
+def _report_position(checks: RecoveryChecks, match: Match, batches: int, differing: Sequence[str]) -> None:
+    if match is Match.UNKNOWN:
+        checks.add_unchecked(_NO_RECORD)
+    elif match is Match.DIFFERENT:
+        cause = f"batch {batches} of the epoch differs when it is loaded again"
+        checks.add_not_restored(f"the data position or the random augmentation ({cause})", Check.DATA_POSITION)
+    else:
+        checks.add_passed(Check.DATA_POSITION)
+        if differing:
+            checks.add_not_restored(f"the random augmentation of {summarize_names(differing)}", kind=Deviation.RANDOM)
+
+
+def _list_differing(loads: Sequence[_Load], live: Mapping[str, int]) -> list[str]:
+    return [name for load in loads[-1:] for name, digest in load.digests.items() if live.get(name) != digest]
+
+
+def _read_assigned(record: bytes) -> list[Any] | None:
+    passes = split_parts(record)[1] if record else b""
+    assigned: list[Any] | None = decode_state(passes).get("assigned") if passes else None
+    return assigned
+
+
+def _digest_samples(passes: Sequence[PassTracker]) -> str:
+    indices = [tracker.indices for tracker in passes]
+    return xxhash.xxh3_64_hexdigest(repr(indices).encode()) if indices and all(indices) else ""
+
+
+def _has_same_samples(load: _Load, passes: Sequence[PassTracker]) -> bool:
+    return bool(load.samples) and load.samples == _digest_samples(passes)
+
+
+def _read_counts(passes: Sequence[PassTracker]) -> dict[str, int]:
+    return {f"{index} {name}": count for index, each in enumerate(passes) for name, count in each.counts.items()}
 
 
 def _is_unordered(loader: object) -> bool:

@@ -9,7 +9,7 @@ import json
 import re
 import time
 from collections import Counter, OrderedDict, deque
-from collections.abc import Callable
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import PosixPath
 from typing import Any
 
@@ -18,6 +18,7 @@ from torch import Tensor, nn
 
 from disttrain_runtime.recovery.rank_state import from_bytes, join_parts, split_parts, to_bytes
 from disttrain_runtime.recovery.tracking.kinds import Kind, classify_type, decode_generator, encode_generator
+from disttrain_runtime.torch_compat.data import is_torchdata_loader
 
 _SECONDS_PER_BATCH = 0.00025
 """The mean CPU time that states may take. A larger state is taken less often, and the batches since are read again."""
@@ -66,6 +67,39 @@ class StateSchedule:
         earlier, self._seconds = self._seconds, time.thread_time() - start
         self._remaining = int(min(earlier, self._seconds) / _SECONDS_PER_BATCH)  # One slow call may be an import.
         return state
+
+
+class LoaderStates:
+    """The recent states of loaders with a `state_dict` of their own.
+
+    Attributes:
+        encoded: The states, by the index of the batch that follows.
+    """
+
+    def __init__(self, encoded: Mapping[int, bytes]) -> None:
+        self.encoded = dict(encoded)
+        self._schedule: StateSchedule | None = None
+        self._skipped = range(0)
+
+    def begin(self, loaders: Sequence[Any], first: int) -> None:
+        """Prepare for a pass that starts at a batch."""
+        # Any other `state_dict` may communicate, so all ranks must call it for the same batches.
+        if all(map(is_torchdata_loader, loaders)):
+            self._schedule = StateSchedule()
+            # Until all workers have yielded a batch, some have not reported their states.
+            self._skipped = range(first + 1, first + max((each.num_workers for each in loaders), default=0))
+
+    def take(self, index: int, read: Callable[[], Any]) -> None:
+        """Keep the result of `read` if a state is due before this batch."""
+        if index not in self.encoded and index not in self._skipped:
+            encode = functools.partial(encode_state, read)
+            if state := self._schedule.take(encode) if self._schedule else encode():
+                self.encoded[index] = state
+
+    def drop_before(self, first: int) -> None:
+        """Forget the states that are not needed to reach a batch."""
+        for index in [index for index in self.encoded if index <= first][:-1]:
+            del self.encoded[index]
 
 
 def encode_state(read: Callable[[], Any]) -> bytes:

@@ -12,9 +12,10 @@ import inspect
 import weakref
 from collections.abc import Callable, Iterator
 from contextlib import suppress
+from functools import partial
 from typing import Any
 
-from disttrain_runtime.recovery.data.attributes import find_kept_iterators, list_members
+from disttrain_runtime.recovery.data.attributes import find_kept_iterators, list_parts
 from disttrain_runtime.recovery.data.digests import digest_contents
 from disttrain_runtime.recovery.data.epochs import forget_loaded_state, is_hf_stream, reports_loaded_state
 from disttrain_runtime.recovery.data.states import has_collective_state, has_state
@@ -36,6 +37,10 @@ def _list_offsets(state: object) -> Iterator[tuple[int, int]]:
 def _is_unfinished(state: object) -> bool:
     """Return whether a stream's state shows that it has not ended. With `take`, it can end in the middle of a shard."""
     return any(sample for _, sample in _list_offsets(state)) and "TakeExamplesIterable" not in repr(state)
+
+
+def _ends_search(value: object) -> bool:
+    return type(value) is partial or is_hf_stream(value)
 
 
 class _Stream:
@@ -115,7 +120,7 @@ class WrappedStreams:
 
     def __init__(self, dataset: object = None) -> None:
         is_wrapper = has_state(dataset) and not (is_hf_stream(dataset) or has_collective_state(dataset))
-        members = list_members(dataset, is_hf_stream) if is_wrapper else []
+        members = list_parts(dataset, _ends_search).values() if is_wrapper else ()
         streams = [each for each in members if is_hf_stream(each) and getattr(each, "_state_dict", None)]
         iterators = find_kept_iterators(dataset, inspect.GEN_SUSPENDED) if streams else {}
         self._dataset = dataset if streams else None

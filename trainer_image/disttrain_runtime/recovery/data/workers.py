@@ -9,13 +9,14 @@ from __future__ import annotations
 import weakref
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any, NamedTuple
 
 from torch.utils.data import IterableDataset, get_worker_info
 
 from disttrain_runtime.recovery.data.attributes import LoadedStates, LoaderAttributes, Values
+from disttrain_runtime.recovery.data.counts import read_counts
 from disttrain_runtime.recovery.data.epochs import ignore_outdated_states
 from disttrain_runtime.recovery.data.states import (
     StateSchedule,
@@ -67,6 +68,8 @@ class WorkerBatch:
     state: WorkerState
     is_outdated: bool = False
     """Whether the state that the loader itself takes after this batch is of no use."""
+    counts: dict[str, int] = field(default_factory=dict)
+    """The result of `read_counts` for the iterator of a stream."""
 
     def pin_memory(self) -> WorkerBatch:
         """Pin the batch. The loader calls this."""
@@ -202,7 +205,8 @@ class DatasetReader:
             self._has_fetched = True
         self._streams.update()
         is_outdated = self._streams.is_outdated
-        return WorkerBatch(batch, self._worker, self._capture(fetcher, is_outdated), is_outdated)
+        counts = read_counts(fetcher.dataset_iter) if self._is_stream else {}
+        return WorkerBatch(batch, self._worker, self._capture(fetcher, is_outdated), is_outdated, counts)
 
     def _finish_restore(self, load: Callable[[], Any]) -> None:
         state, self._pending = self._pending, WorkerState()

@@ -145,8 +145,8 @@ class Stream:
                 return
             if strategy.group.is_rank_zero:
                 logger.warning(
-                    "The stream continues with other samples after load_state_dict, as it does if a shuffle buffer is "
-                    "not part of its state. It is read from its start instead."
+                    "The stream continues with other samples after load_state_dict, as it does if a shuffle buffer or "
+                    "a count of samples is not part of its state. It is read from its start instead."
                 )
         pass_start = StreamPosition(expected.step - expected.batch, expected.epoch, 0, (), ())
         if not (yield from read(pass_start, expected, steps)):
@@ -303,8 +303,11 @@ class _StreamDataset(Dataset[Any]):
             self._reader = self._source.open(self._part, self._parts, self._start.epoch, batch, state)
             if state:
                 self._reader.read(self._count)
-        self._next_state = self._reader.encode_state() if self._is_marked(step + 1) else ""
+            if state and self._reader.has_lost_counts():
+                return _Reading(self._count, None, "", None)  # No position has this digest, so the pass is read again.
+        before = self._reader.encode_state() if self._is_marked(step + 1) else ""
         samples = self._reader.read(self._count)
+        self._next_state = self._reader.add_counts(before)
         digest = digest_samples(samples) if self._is_marked(step) else None
         has_batch = step >= self._first_step and (samples or self._source.is_split)
         return _Reading(len(samples), digest, state, self._collate(step, samples) if has_batch else None)

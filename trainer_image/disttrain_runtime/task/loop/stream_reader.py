@@ -17,6 +17,7 @@ from typing import Any
 import torch
 
 from disttrain_runtime.errors import TaskError
+from disttrain_runtime.recovery.data.counts import is_behind, read_counts
 from disttrain_runtime.recovery.data.digests import digest_contents
 from disttrain_runtime.recovery.data.epochs import ignore_outdated_states
 from disttrain_runtime.recovery.data.waiting import WrappedStreams
@@ -112,13 +113,21 @@ class StreamReader:
         values = {name: [str(t.dtype), t.shape, t.flatten().tolist()] for name, t in tensors.get("state", {}).items()}
         return json.dumps([structure.decode(), values])
 
+    def add_counts(self, state: str) -> str:
+        """Complete the result of `encode_state` once the following step has been read."""
+        return state and json.dumps([*json.loads(state)[:2], read_counts(self._iterator)])
+
+    def has_lost_counts(self) -> bool:
+        """Return whether the pass would now end later than before. Call this after the first step from a state."""
+        return any(is_behind(read_counts(self._iterator), counts) for counts in json.loads(self._initial_state)[2:])
+
 
 def _iterate(stream: Any) -> Iterator[Any]:
     yield from stream  # `islice` would call `iter` in each step, which rewinds a stream that is its own iterator.
 
 
 def _decode_state(text: str) -> Any:
-    structure, values = json.loads(text)
+    structure, values, *_ = json.loads(text)
     tensors = {
         name: torch.tensor(numbers, dtype=getattr(torch, dtype.removeprefix("torch."))).reshape(shape)
         for name, (dtype, shape, numbers) in values.items()

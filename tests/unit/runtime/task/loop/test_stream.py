@@ -40,3 +40,28 @@ def test_stream_that_is_its_own_iterator_is_not_rewound() -> None:
 
     reader = StreamSource(Counter(), 0).open(0, 1, 0)
     assert [reader.read(2), reader.read(2)] == [[1, 2], [3, 4]]
+
+
+@pytest.mark.parametrize("is_counted", [True, False])
+def test_limit_that_the_state_lacks_is_noticed(is_counted: bool) -> None:
+    class Window:
+        position = 0
+
+        def __iter__(self):
+            for _ in range(10 - self.position * is_counted):
+                self.position += 1
+                yield self.position
+
+        def state_dict(self):
+            return {"position": self.position}
+
+        def load_state_dict(self, state):
+            self.position = state["position"]
+
+    reader = StreamSource(Window(), 0).open(0, 1, 0)
+    reader.read(2)
+    state, samples = reader.encode_state(), reader.read(2)
+    resumed = StreamSource(Window(), 0).open(0, 1, 0, 1, reader.add_counts(state))
+
+    assert resumed.read(2) == samples
+    assert resumed.has_lost_counts() != is_counted
