@@ -15,7 +15,7 @@ OTHER_NAMES = {
     "Python": "_abc_ _asdict _collections_abc _current_frames _exit _fields _getframe _initializing _io _replace "
     "_run_exitfuncs _run_module_as_main _run_module_code _shutdown _frozen_importlib _gcd_import _load_unlocked "
     "_is_gil_enabled _normal_accessor _ctypes _queue _socket _thread _csv _iglob _iterate_directories "
-    "_rmtree_safe_fd _select_from _user_requested_quit _SimpleCData _type_ _length_ _make _IOBase "
+    "_rmtree_safe_fd _select_from _user_requested_quit _SimpleCData _type_ _length_ _fields_ _make _IOBase "
     "_lru_cache_wrapper _ssl _Environ",
     "accelerate": "_models _optimizers _original_forward _shared_state",
     "Lightning": "_AcceleratorConnector _Connector _atomic_save _average_model _data_source "

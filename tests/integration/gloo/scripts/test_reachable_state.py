@@ -32,3 +32,11 @@ def test_lost_state_is_reported(tmp_path):
     assert job.digests != control.digests, "the case has become exact"
     assert job.recovery.not_restored or job.recovery.difference
     assert re.search("after a failure, .*the hooks of", job.log)
+
+
+def test_replaced_subset_and_distribution_are_restored(tmp_path):
+    command = ["python", SCRIPTS / "active_learning.py"]
+    job = ScriptJob(tmp_path, command, env={"FAULTS": "0@14 1@29"}, resume_loops=True, snapshot_every_steps=5)
+    assert job.run(failures=2).restores == ["memory 10", "memory 25"]
+    assert job.digests == run_plain(tmp_path, command).digests and job.not_recoverable == ()
+    job.assert_all_restored(repeated_steps=[4, 4])

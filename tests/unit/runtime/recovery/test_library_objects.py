@@ -45,7 +45,7 @@ class Thing:
         self._is_started = True
 
 
-class MetricsLogger(Thing):
+class MetricsLogger(Thing, logging.Handler):
     pass
 
 
@@ -90,11 +90,9 @@ def create_socket():
 
 
 SERVICES = {
-    "file": lambda: Thing(file=io.StringIO()),
-    "lock": lambda: Thing(lock=threading.Lock(), ids=itertools.count()),
     "thread": lambda: Thing(worker=Thing(thread=threading.Thread())),
     "socket": lambda: Thing(pool=[Thing(socket=create_socket(), last=np.zeros(1))]),
-    "name": MetricsLogger,
+    "logger": MetricsLogger,
 }
 
 
@@ -102,6 +100,18 @@ SERVICES = {
 def test_service_is_neither_restored_nor_named(kind):
     new, problems = restart(SERVICES[kind])
     assert (new.count, problems) == (0, [])
+
+
+def test_object_is_restored_around_its_lock():
+    new, problems = restart(lambda: Thing(lock=threading.Lock()))
+    assert (new.count, problems) == (2, [])
+
+
+def test_object_with_a_lock_and_a_new_handle_is_left_alone():
+    def connect(value):
+        vars(value).update(handle=ctypes.c_void_p(64), state="connected")
+
+    assert not hasattr(restart(lambda: Thing(lock=threading.Lock()), connect)[0], "state")
 
 
 def test_client_that_connects_late_is_left_alone():

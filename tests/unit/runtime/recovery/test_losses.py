@@ -183,7 +183,7 @@ def test_idle_optimizer_that_only_the_old_process_has_is_no_loss():
     export = Process(list, finds_optimizers=True).save()
     assert "the other optimizers" in export.entries
     del leftover
-    with patch.object(other_optimizers, "_find_optimizers", list):
+    with patch.object(other_optimizers, "find_instances", lambda _: []):
         assert Process(list, finds_optimizers=True).load(export) == {}
 
 

@@ -286,9 +286,9 @@ class Resume:
     # Loading
 
     def _prepare_load(self) -> None:
-        self._state.sources.prepare_load(
-            self._nest.list_frames(), self._nest.list_loop_cursors(), self.position.sources
-        )
+        frames = self._nest.list_frames()
+        self._state.sources.prepare_load(frames, self._nest.list_loop_cursors(), self.position.sources)
+        self._state.variables.read(frames)  # A load keeps the log files and the loaders' samplers in their values.
 
     def _preview(self, counters: bytes | None) -> None:
         self._prepare_load()
@@ -299,7 +299,6 @@ class Resume:
         """Load and check all state where the loops are now. Collective."""
         session, state = self._session, self._state
         self._prepare_load()
-        state.variables.read(self._nest.list_frames())  # The load keeps the log files and the like in their values.
         session.restore()
         state.inference.restore(self.position.schedules)
         self._report_edit()

@@ -17,7 +17,7 @@ the weights, a teacher, a queue of negatives, a counter. Read the modules in thi
 - `storage`: lets tensors that shared memory share it again.
 - `library_generators`: random number generators in the global variables of imported modules.
 - `graph`: walks the objects, and names each by a path that is the same in every process.
-- `kinds`: which objects hold training state.
+- `kinds`: which objects hold training state. `plain` adds all others that consist of their attributes.
 - `contents`: reads and writes an object of any kind.
 - `classes`: the facts that a library's class reveals about its instances, such as that they are clients.
 - `other_optimizers`: optimizers that step although no root leads to them.

@@ -7,9 +7,11 @@ they hold for any library.
 from __future__ import annotations
 
 import functools
+import gc
 import re
 import types
 from collections.abc import Callable, Mapping
+from itertools import compress
 from typing import Any, TypeVar
 
 from torch.optim import Optimizer
@@ -67,6 +69,15 @@ def has_native_state(cls: type) -> bool:
     methods = [getattr(cls, name, None) for name in ("__getstate__", "__setstate__")]
     absent = (None, getattr(object, "__getstate__", None))
     return is_native(cls) and not any(method in absent or isinstance(method, types.FunctionType) for method in methods)
+
+
+def find_instances(base: type) -> list[Any]:
+    """Return all objects of the process that are instances of a class. No method of any other object runs."""
+    classes = [base]
+    for cls in classes:
+        classes += cls.__subclasses__()
+    objects = gc.get_objects()
+    return list(compress(objects, map(set(map(id, classes)).__contains__, map(id, map(type, objects)))))
 
 
 def has_finalizer(cls: type) -> bool:

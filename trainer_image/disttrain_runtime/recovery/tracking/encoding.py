@@ -14,6 +14,7 @@ import logging
 import marshal
 import sys
 import threading
+import weakref
 from bisect import bisect_left
 from collections import OrderedDict, defaultdict, deque
 from collections.abc import Callable, Collection, Hashable, Mapping, Sequence
@@ -34,7 +35,7 @@ from torch.optim import Optimizer
 from typing_extensions import override
 
 from disttrain_runtime.recovery.dtensors import describe_shard, get_local_tensor, is_dtensor
-from disttrain_runtime.recovery.tracking import holders
+from disttrain_runtime.recovery.tracking import holders, plain
 from disttrain_runtime.recovery.tracking.classes import (
     get_package,
     has_finalizer,
@@ -222,10 +223,19 @@ class Encoder:
         name = self._live.get(id(value))
         if name is not None and kind not in _COPIED_KINDS:
             return ["live", name]
-        if kind in _OMITTED_KINDS and self._is_omitted is not None and self._is_omitted(value):
+        if kind is Kind.RESOURCE and plain.can_copy(value, self._is_known):
+            if issubclass(type(value), enum.Enum):
+                return _encode_value(value)
+            if type(value) is weakref.ref:
+                return ["weak", self._encode(value()), self._encode(value.__callback__)]
+            kind = Kind.OBJECT
+        elif kind in _OMITTED_KINDS and self._is_omitted is not None and self._is_omitted(value):
             return self._encode_output(value)
         self._labels[id(value)] = (f"{self._name}#{len(self._labels) - self._first_label}", value)
         return [*(["new"] if name is None else ["into", name]), *self._encode_new(value, kind)]
+
+    def _is_known(self, value: object) -> bool:
+        return id(value) in self._graph.paths or id(value) in self._labels
 
     def _encode_output(self, value: Any) -> list[Any]:
         if type(value) in _LOCK_NAMES:
@@ -243,10 +253,8 @@ class Encoder:
         if kind is Kind.TENSOR:
             self._result.sources[self._labels[id(value)][0]] = value
             return self._encode_tensor(value)
-        if kind is Kind.ARRAY and value.dtype.kind not in "OVT":
-            if value.base is not None and (parts := list_live_parts(value)) and (view := self._encode_anchored(*parts)):
-                return ["array alias", view]
-            return ["array", self._add_tensors(list_parts(self._read(value))), value.dtype.str, list(value.shape)]
+        if kind is Kind.ARRAY and value.dtype.kind not in "VT":
+            return self._encode_array(value)
         if kind is Kind.GENERATOR:
             place = isinstance(value, torch.Generator) and describe_place(value.device)
             return ["generator", _name_class(type(value)), place, self._encode(self._read(value))]
@@ -265,6 +273,13 @@ class Encoder:
         if kind in (Kind.OBJECT, Kind.FOREIGN) and not has_finalizer(type(value)):
             return ["object", _name_class(type(value)), self._encode_attributes(value, kind)]
         raise EncodingError(value)
+
+    def _encode_array(self, value: Any) -> list[Any]:
+        if value.dtype.kind == "O":
+            return ["objects", list(value.shape), self._encode_items(value.ravel())]
+        if value.base is not None and (parts := list_live_parts(value)) and (view := self._encode_anchored(*parts)):
+            return ["array alias", view]
+        return ["array", self._add_tensors(list_parts(self._read(value))), value.dtype.str, list(value.shape)]
 
     def _encode_attributes(self, value: Any, kind: Kind) -> Any:
         cls: type = type(value)
@@ -589,6 +604,7 @@ class Decoder:
 
     Attributes:
         has_outputs: Whether the last value has a `Placeholder`.
+        has_data: Whether it has a new dataset or sampler.
     """
 
     def __init__(
@@ -643,6 +659,8 @@ class Decoder:
             "tensor": self._decode_tensor,
             "shard": self._decode_shard,
             "array": self._decode_array,
+            "objects": self._decode_objects,
+            "weak": lambda target, callback: weakref.ref(self._decode(target), self._decode(callback)),
             "generator": self._decode_generator,
         }
 
@@ -656,7 +674,7 @@ class Decoder:
         self._tensors = encoded.tensors
         self._num_labels = 0
         self._columns[name] = ColumnDecoder()
-        self.has_outputs = False
+        self.has_outputs = self.has_data = False
         self._decoders = self._build_decoders()
         try:
             return self._decode(json.loads(decrypt_credentials(encoded.text, name)))
@@ -723,9 +741,11 @@ class Decoder:
 
     def _create_object(self, name: str) -> Any:
         cls = self._find_class(name)
-        if not (classify_type(cls) in (Kind.OBJECT, Kind.FOREIGN) or is_torch_helper(cls)) or has_finalizer(cls):
+        is_state = classify_type(cls) in (Kind.OBJECT, Kind.FOREIGN) or is_torch_helper(cls)
+        if not (is_state or plain.is_plain_class(cls)) or has_finalizer(cls):
             raise LookupError(name)
         created = cls() if name == "types:SimpleNamespace" else object.__new__(cls)
+        self.has_data |= plain.is_data(created)
         if issubclass(cls, Optimizer):
             enable_step_hooks(created)
         return created
@@ -788,6 +808,9 @@ class Decoder:
     def _decode_array(self, index: int | None, dtype: str, shape: list[int]) -> Any:
         data = view_bytes(self._tensors[index]) if index is not None else b""
         return sys.modules["numpy"].frombuffer(data, dtype).reshape(shape).copy()
+
+    def _decode_objects(self, shape: list[int], items: Any) -> Any:
+        return sys.modules["numpy"].fromiter(self._decode_items(items), object).reshape(shape)
 
     def _decode_generator(self, _name: str, place: Place, encoded_state: Any) -> Any:
         return make_generator(self._decode(encoded_state), self._find_device(place))

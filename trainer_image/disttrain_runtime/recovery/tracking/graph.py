@@ -10,16 +10,18 @@ import dis
 import enum
 import functools
 import gc
+import threading
 import types
 from collections import defaultdict, deque
-from collections.abc import Collection, Iterable, Iterator, Mapping
+from collections.abc import Collection, Container, Iterable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any
 
 from torch import Tensor, nn
+from torch.utils.data import DataLoader
 
-from disttrain_runtime.recovery.tracking import lazy_imports
+from disttrain_runtime.recovery.tracking import lazy_imports, plain
 from disttrain_runtime.recovery.tracking.adapters import ModuleExtraState
 from disttrain_runtime.recovery.tracking.classes import list_caches, list_slots
 from disttrain_runtime.recovery.tracking.kinds import (
@@ -73,7 +75,7 @@ class Scope:
     path: str
     owner: Any
     names: Collection[str] | None = None
-    ignored: Collection[str] = ()
+    ignored: Container[str] = ()
     is_script: bool = True
 
     def get(self, name: str) -> Any:
@@ -107,6 +109,13 @@ class Scope:
         return self.path if is_single else f"{self.path.partition(':')[0]}.{name}"
 
 
+class _FrameworkAttributes:
+    """The attributes in which frameworks keep a tensor's gradients and their own records. Each step sets them anew."""
+
+    def __contains__(self, name: object) -> bool:
+        return str(name).startswith("_") or "grad" in str(name)
+
+
 class ObjectGraph:
     """The objects that were reachable when `add` was called.
 
@@ -119,6 +128,9 @@ class ObjectGraph:
         unentered: The objects of libraries that have a path, but are too many to be entered.
         library_paths: The paths of the objects that are attributes of a library's object.
         excluded_ids: The IDs of the objects that are restored by other means, or are ignored.
+        late: The paths that `add_plain` has added.
+        plain: The paths of the objects that it has entered although `classify` takes them for resources.
+        object_arrays: The NumPy arrays of objects that it has found, which are watched as large containers are.
     """
 
     def __init__(self, excluded: Mapping[str, object], ignored: Mapping[str, Collection[str]]) -> None:
@@ -130,6 +142,9 @@ class ObjectGraph:
         self.data: set[str] = set()
         self.unentered: list[Any] = []
         self.library_paths: set[str] = set()
+        self.late: set[str] = set()
+        self.plain: set[str] = set()
+        self.object_arrays: dict[str, Any] = {}
         self._ignored = ignored
         self._visited: set[object] = set()
         self._classes: deque[type] = deque()
@@ -167,6 +182,52 @@ class ObjectGraph:
                 cls = self._classes.popleft()
                 members = iter(()) if cls in self._visited else self._enter_class_variables(cls)
             self._walk_foreign(deque(self._walk_members(list(members))))
+
+    def add_plain(self) -> None:
+        """Enter all other objects that have attributes, and name the datasets inside others. Call this after the rest.
+
+        States of 0.7.0 and earlier lack their contents, so the reason for this order is that of `add_rest`.
+        """
+        early, num_unentered = set(self.objects), len(self.unentered)
+        done: set[str] = set()
+        while paths := [path for path in self.objects if path not in done]:
+            done.update(paths)
+            for path in paths:
+                self._walk_foreign(deque(self._walk_members(list(self._enter_plain(path, self.objects[path])))))
+            self.add_rest()
+        del self.unentered[num_unentered:]  # Stored states number the objects in this list.
+        self.late = self.objects.keys() - early
+
+    def _enter_plain(self, path: str, value: Any) -> Iterable[tuple[str, Any]]:
+        if issubclass(type(value), DataLoader) or plain.is_data(value):
+            for end, inner in plain.list_inner_data(value):
+                if id(inner) not in self.paths:
+                    self._name(path + end, inner)
+        elif path in self.by_kind[Kind.ARRAY] and value.dtype.kind == "O":
+            self.object_arrays[path] = value
+        elif path in self.by_kind[Kind.RESOURCE] and plain.is_plain(value):
+            self.by_kind[Kind.FOREIGN][path] = self.by_kind[Kind.RESOURCE].pop(path)
+            self.plain.add(path)
+            return self._enter_object(path, value, list_caches(value))
+        elif (scope := self._find_attributes(path, value)) is not None and scope.path not in self.scopes:
+            return self._add_scope(scope)
+        return ()
+
+    def _find_attributes(self, path: str, value: Any) -> Scope | None:
+        """Return the attributes of a function, a tensor, a container or a `threading.local`, if they may be state."""
+        cls, name = type(value), f"{path}:attributes"
+        if path in self.by_kind[Kind.TENSOR]:
+            is_ordinary = cls in (Tensor, nn.Parameter) and zero.get_partition(value) is None
+            return Scope(name, vars(value), ignored=_FrameworkAttributes(), is_script=False) if is_ordinary else None
+        if path in self.by_kind[Kind.FUNCTION]:
+            is_own = cls is types.FunctionType and is_script_module(value.__globals__.get("__name__"))
+            return Scope(name, vars(value)) if is_own else None
+        if path in self.by_kind[Kind.CONTAINER]:  # A dict may serve as its own `__dict__`.
+            is_own = is_script_module(cls.__module__) and cls.__dictoffset__ and vars(value) is not value
+            return Scope(name, vars(value)) if is_own else None
+        if issubclass(cls, threading.local) and id(value) not in self.excluded_ids:  # This thread runs the training.
+            return Scope(name, vars(value), is_script=path not in self.library_paths)
+        return None
 
     def _walk_foreign(self, foreign: deque[tuple[str, Any, Kind]]) -> None:
         while foreign and len(self.by_kind[Kind.FOREIGN]) < _MAX_FOREIGN_OBJECTS:
@@ -209,6 +270,10 @@ class ObjectGraph:
         value = self.objects.pop(path)
         del self.paths[id(value)]
         self.by_kind[classify(value)].pop(path, None)
+
+    def is_known(self, value: object) -> bool:
+        """Return whether an object has a path, by which another process finds its own."""
+        return id(value) in self.paths
 
     def find_variable(self, key: str) -> tuple[Scope, str]:
         """Return the scope and the name of the variable with the key `SCOPE=NAME`."""

@@ -58,7 +58,7 @@ def holds_data(value: Any) -> bool:
 
 
 def _view_c_data(value: Any) -> memoryview | None:
-    """Return the bytes of a `ctypes` number or array, or of one that `multiprocessing` guards with a lock."""
+    """Return the bytes of a `ctypes` object without addresses, or of one that `multiprocessing` guards with a lock."""
     shared = sys.modules.get("multiprocessing.sharedctypes")
     if shared is not None and issubclass(type(value), shared.SynchronizedBase):
         value = value.get_obj()
@@ -68,6 +68,9 @@ def _view_c_data(value: Any) -> memoryview | None:
 
 
 def _is_plain_c_type(cls: Any) -> bool:
+    if issubclass(cls, ctypes.Structure):
+        fields = [field for base in cls.__mro__ for field in vars(base).get("_fields_", ())]
+        return bool(fields) and all(_is_plain_c_type(field[1]) for field in fields)
     if issubclass(cls, ctypes.Array):  # Native code uses a buffer of characters for anything, including addresses.
         return cls._type_ is not ctypes.c_char and _is_plain_c_type(cls._type_)
     return issubclass(cls, ctypes._SimpleCData) and cls._type_ not in _POINTER_CODES

@@ -9,7 +9,6 @@ import gc
 import weakref
 from collections import Counter
 from collections.abc import Callable, Collection, Mapping
-from itertools import compress
 from typing import Any
 
 import torch
@@ -17,6 +16,7 @@ from torch import Tensor
 from torch.optim import Optimizer
 from typing_extensions import override
 
+from disttrain_runtime.recovery.tracking.classes import find_instances
 from disttrain_runtime.recovery.tracking.kinds import SCALAR_TYPES, Adapter
 from disttrain_runtime.serialization.digests import compute_checksums
 from disttrain_runtime.serialization.parts import list_dense_parts
@@ -41,7 +41,7 @@ class OtherOptimizers(Adapter):
         self._late: weakref.WeakKeyDictionary[Optimizer, int] = weakref.WeakKeyDictionary()
         """In how many periods between two reads each optimizer that training has created has stepped."""
         pop_stepped_optimizers()
-        found = [weakref.ref(optimizer) for optimizer in _find_optimizers() if self._is_other(optimizer)]
+        found = [weakref.ref(optimizer) for optimizer in find_instances(Optimizer) if self._is_other(optimizer)]
         names = [self._name(optimizer) for reference in found if (optimizer := reference()) is not None]
         repeated = {name for name, count in Counter(names).items() if count > 1}
         if repeated:  # Another process may have freed some of them.
@@ -125,11 +125,3 @@ def _detach(state: Mapping[Any, Any]) -> dict[Any, Any]:
 
 def _checksum(optimizer: Optimizer) -> str:
     return compute_checksums([[part for p in list_parameters(optimizer) for part in list_dense_parts(p)]])[0]
-
-
-def _find_optimizers() -> list[Optimizer]:
-    classes: list[type] = [Optimizer]
-    for cls in classes:
-        classes += cls.__subclasses__()
-    objects = gc.get_objects()
-    return list(compress(objects, map(set(map(id, classes)).__contains__, map(id, map(type, objects)))))

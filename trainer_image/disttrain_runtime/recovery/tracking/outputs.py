@@ -16,7 +16,7 @@ from __future__ import annotations
 import io
 import re
 from collections import deque
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 from concurrent.futures import Future
 from dataclasses import dataclass
 from types import MappingProxyType, SimpleNamespace
@@ -26,7 +26,7 @@ from torch import nn
 from torch.optim import Optimizer
 
 from disttrain_runtime.rank.checks import Deviation
-from disttrain_runtime.recovery.tracking import holders, positions, script_code
+from disttrain_runtime.recovery.tracking import holders, plain, positions, script_code
 from disttrain_runtime.recovery.tracking.classes import (
     get_package,
     has_finalizer,
@@ -110,7 +110,9 @@ def is_output(value: Any) -> bool:
     return kind is Kind.FOREIGN or (is_service(cls) and not cls.__name__.endswith("Cache"))
 
 
-def fill_placeholders(value: Any, current: Any, known: Collection[int]) -> tuple[Any, list[Any]]:
+def fill_placeholders(
+    value: Any, current: Any, known: Collection[int], list_data_in_use: Callable[[], Collection[int]] = set
+) -> tuple[Any, list[Any]]:
     """Give a decoded value the outputs of `current`, which is this process's value of the same variable.
 
     A part whose output this process has not created yet is left out, so that the script creates it when it needs it.
@@ -119,6 +121,8 @@ def fill_placeholders(value: Any, current: Any, known: Collection[int]) -> tuple
         value: It is changed in place, unless it is a tuple.
         current: Any object.
         known: The IDs of the objects that decoding has not created.
+        list_data_in_use: Returns the IDs of the loaders' datasets and samplers. If the script has created one again,
+            it stays, because a call such as `sampler.set_epoch` must reach the loader.
 
     Returns:
         The value, or `current` if all of it is left out, and the parts that are left out.
@@ -131,11 +135,9 @@ def fill_placeholders(value: Any, current: Any, known: Collection[int]) -> tuple
 
     def fill(item: Any, own: Any) -> Any:
         if type(item) is Placeholder:
-            if not positions.is_counterpart(own, item.name, item.path):
-                return _ABSENT
-            if item.progress is not None:
-                positions.write_progress(own, item.progress)
-            return own
+            return _fill_placeholder(item, own)
+        if plain.is_data(item) and type(own) is type(item) and id(item) not in known and id(own) not in known:
+            return own if id(own) in list_data_in_use() else item
         if id(item) not in known and (target := get_proxied(item)) is not None:
             target = fill(target, get_proxied(own))
             return _ABSENT if target is _ABSENT else MappingProxyType(target)
@@ -158,6 +160,14 @@ def fill_placeholders(value: Any, current: Any, known: Collection[int]) -> tuple
 
     result = fill(value, current)
     return (current, [value]) if result is _ABSENT else (result, omitted)
+
+
+def _fill_placeholder(placeholder: Placeholder, own: Any) -> Any:
+    if not positions.is_counterpart(own, placeholder.name, placeholder.path):
+        return _ABSENT
+    if placeholder.progress is not None:
+        positions.write_progress(own, placeholder.progress)
+    return own
 
 
 def _read_parts(value: Any) -> dict[Any, Any]:

@@ -23,7 +23,7 @@ from disttrain_runtime.recovery.state.carriers.state_dicts import StateDicts
 from disttrain_runtime.recovery.state.carriers.streams import Contents, OpenedFiles, Positions
 from disttrain_runtime.recovery.state.carriers.tensors import Tensors
 from disttrain_runtime.recovery.state.carriers.variables import Variables
-from disttrain_runtime.recovery.tracking import holders, kinds, outputs
+from disttrain_runtime.recovery.tracking import holders, kinds, outputs, plain
 from disttrain_runtime.recovery.tracking.adapters import ExternalParameters, Modes
 from disttrain_runtime.recovery.tracking.clocks import ClockChange, describe_clock
 from disttrain_runtime.recovery.tracking.contents import read_contents
@@ -111,6 +111,7 @@ class StateTracker:
         own = [value for value in graph.by_kind[Kind.OBJECT].values() if isinstance(value, Optimizer)]
         if auxiliary := [p for optimizer in own for p in list_parameters(optimizer) if id(p) not in known]:
             graph.add({"the gradients outside the model": ExternalParameters(auxiliary, tuple)})
+        graph.add_plain()
         if roots.has_modes:
             graph.add({MODES: Modes(list(graph.list_modules().values()), parameters)})
         return {graph.paths[id(parameter)]: parameter for parameter in parameters}, external
@@ -154,6 +155,7 @@ class StateTracker:
         """Drop the initial tensors that the script has replaced, as in an average that is not in place."""
         if self.tensors.constants.checksums and self.keys - {MODES}:
             reachable = build_graph(self.roots)
+            reachable.add_plain()
             if reachable.data <= self.graph.data:  # Otherwise a container has grown so large that it was not searched.
                 # `load_state_dict` may have made copies, and a later load refers to the originals.
                 self.tensors.forget_unreachable(reachable, [] if self._num_reviews else self._state_dicts.list_owners())
@@ -212,7 +214,8 @@ class StateTracker:
 
     def _list_carried_keys(self, *, abridge: bool) -> list[str]:
         """Return the keys, except for objects that have turned out to be clients, by connecting on first use."""
-        services = [path for path, value in self._list_changed_foreign().items() if classify(value) is Kind.RESOURCE]
+        changed = self._list_changed_foreign().items()
+        services = [path for path, value in changed if classify(value) is Kind.RESOURCE and not plain.is_plain(value)]
         keys = (key for carrier in self._carriers for key in carrier.list_keys(abridge=abridge))
         return [key for key in keys if not (services and is_inside(key, services))]
 
@@ -276,12 +279,14 @@ class StateTracker:
             carrier.reset()
         decoder = Decoder(graph, self._device, self.roots.get_live())
         failures: Losses = {}
+        list_data_in_use = functools.cache(plain.list_data_in_use)
 
         def decode(key: str, encoded: Encoded) -> Any:
             value = decoder.decode(key, encoded)
-            if decoder.has_outputs:
+            has_own = key in current or self._find_carrier(key) is self._variables
+            if decoder.has_outputs or (decoder.has_data and has_own):
                 own = current[key] if key in current else self._variables.get_value(key)
-                value, omitted = outputs.fill_placeholders(value, own, graph.paths)
+                value, omitted = outputs.fill_placeholders(value, own, graph.paths, list_data_in_use)
                 if omitted := [part for part in omitted if type(part) is not outputs.Placeholder or part.progress]:
                     is_needed = any(map(outputs.may_affect_training, omitted))
                     kind = Deviation.INCOMPLETE if is_needed else Deviation.REPORTING
@@ -353,6 +358,7 @@ class StateTracker:
             f"the position of the iterator {self.describe(path)}"
             for path in self._positions.list_unreadable()
             if not (self.roots.is_restored(self.graph.objects[path]) or is_inside(path, self.covered))
+            if path not in self.graph.late  # The comparison tells whether it has advanced.
         ]
         found += self._untracked.list_lost_set_up()
         if self._other_optimizers is not None:

@@ -19,6 +19,10 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from types import FrameType, ModuleType, SimpleNamespace
 from typing import Any
 
+from torch import nn
+from torch.utils.data import DataLoader, IterableDataset
+
+from disttrain_runtime.recovery.state.exempt import is_client, is_exempt
 from disttrain_runtime.recovery.tracking import holders, positions
 from disttrain_runtime.recovery.tracking.kinds import Kind, classify, is_script_module
 from disttrain_runtime.training_calls.frames import read_frame, write_frame
@@ -88,7 +92,7 @@ class FrameVariables:
                     self.iterators[prefix + name] = value
                 elif kind is Kind.FUNCTION:
                     self.functions[prefix + name] = str(getattr(value, "__qualname__", type(value).__name__))
-                elif (kind is Kind.RESOURCE and not holders.holds_data(value)) or isinstance(value, ModuleType):
+                elif kind is Kind.RESOURCE and _is_of_process(value):
                     continue  # A new process gets these by running the code before the loop.
                 elif index or name in self._assigned:
                     yield prefix + name, value
@@ -157,6 +161,13 @@ class FrameVariables:
                     is_moved = _move(read_frame(frame, [name]).get(name), *saved)
                     lost += [] if is_moved or self.is_overwritten(prefix + name) else [name]
         return lost
+
+
+def _is_of_process(value: Any) -> bool:
+    """Return whether an object is a service, a wrapper of a model, or a part of the data position."""
+    if issubclass(type(value), ModuleType | nn.Module | DataLoader | IterableDataset):
+        return True
+    return not holders.holds_data(value) and (holders.is_queue(value) or is_exempt(type(value)) or is_client(value))
 
 
 def _has_position(value: Any, kind: Kind) -> bool:

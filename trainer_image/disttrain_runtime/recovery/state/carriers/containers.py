@@ -47,6 +47,7 @@ class Containers(_InPlace):
         self.changed = {*graph.by_kind[Kind.ADAPTER], *graph.by_kind[Kind.GENERATOR]}
         containers = graph.by_kind[Kind.CONTAINER]
         self._initial = {path: kinds.copy_items(container) for path, container in containers.items()}
+        self._initial |= {path: array.copy() for path, array in graph.object_arrays.items()}
         self._watcher = ItemWatcher({path: value for path, value in containers.items() if path not in graph.data})
 
     @override
@@ -59,6 +60,9 @@ class Containers(_InPlace):
         for path in self._initial.keys() & self._graph.data:
             now, before = self._graph.objects[path], self._initial[path]
             if len(now) != len(before) or (is_deep and not have_same_items(now, before)):
+                changed.append(path)
+        for path in self._initial.keys() & self._graph.object_arrays.keys() if is_deep else ():
+            if self._graph.objects[path].tobytes() != self._initial[path].tobytes():  # These are the addresses.
                 changed.append(path)
         for path in self._initial.keys() & changed:
             self._mark_changed(path, self._initial.pop(path))
@@ -89,10 +93,12 @@ class Items(_InPlace):
         self._containers = containers
         self.nested: dict[str, NestedItems] = {}
         large = {path: graph.objects[path] for path in sorted(graph.data)} | {_UNENTERED: graph.unentered}
+        large |= {path: array.ravel() for path, array in graph.object_arrays.items()}
         known = graph.paths.keys() - set(map(id, graph.unentered))
+        early = known - {id(graph.objects[path]) for path in graph.late}  # Stored states number all other objects.
         for path, items in large.items():
             if not isinstance(items, set | frozenset):  # The order of a set differs between processes.
-                nested = NestedItems(kinds.list_values(items), known)
+                nested = NestedItems(kinds.list_values(items), known if path in graph.late else early)
                 if not nested.is_empty:
                     self.nested[path] = nested
 

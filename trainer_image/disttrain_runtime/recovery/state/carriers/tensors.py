@@ -112,7 +112,8 @@ class Tensors(Carrier):
 
     @override
     def takes(self, key: str) -> bool:
-        return classify_type(type(self._graph.objects.get(key))) in (Kind.TENSOR, Kind.ARRAY)
+        kind = classify_type(type(self._graph.objects.get(key)))
+        return kind in (Kind.TENSOR, Kind.ARRAY) and key not in self._graph.object_arrays
 
     @override
     def find_changes(self, *, is_full: bool, is_deep: bool) -> None:

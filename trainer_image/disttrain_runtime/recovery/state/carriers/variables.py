@@ -12,7 +12,8 @@ from typing_extensions import override
 
 from disttrain_runtime.rank.checks import Deviation
 from disttrain_runtime.recovery.state.carriers.base import Carrier, Decode, is_exhausted, raise_if_lost
-from disttrain_runtime.recovery.tracking import holders, kinds, outputs
+from disttrain_runtime.recovery.state.exempt import is_exempt
+from disttrain_runtime.recovery.tracking import holders, kinds, outputs, plain
 from disttrain_runtime.recovery.tracking.encoding import Encoded, Encoder, EncodingError
 from disttrain_runtime.recovery.tracking.graph import BASE_ATTRIBUTES, MISSING, ObjectGraph, count_hooks, is_inside
 from disttrain_runtime.recovery.tracking.kinds import Kind, classify
@@ -99,7 +100,8 @@ class Variables(Carrier):
         if (initial := self._wrapper_attributes.get(id(value))) is not None:
             return any(not name.startswith("_") for name in set(dir(value)) - initial)
         is_new = value is not MISSING and id(value) not in self._graph.paths
-        return is_new and classify(value) is Kind.RESOURCE and not outputs.has_contents(value)
+        is_resource = is_new and classify(value) is Kind.RESOURCE and not outputs.has_contents(value)
+        return is_resource and not plain.can_copy(value, self._graph.is_known)
 
     @override
     def read(self, key: str, encoder: Encoder) -> Encoded | None:
@@ -114,7 +116,9 @@ class Variables(Carrier):
             return encoder.encode(key, value, is_omitted=is_omitted)
         except EncodingError as error:
             # The variable of a thread's queue is an entry if an earlier queue in it has outlived its thread.
-            if not holders.is_queue(value) or value in self._own_queues:
+            is_of_thread = holders.is_queue(value) and value not in self._own_queues
+            # The script may build a large dataset again. If it does not, the comparison names the variable.
+            if not (is_of_thread or plain.is_data(value)):
                 raise_if_lost(value, error, is_script=scope.is_script)
         return None
 
@@ -138,7 +142,10 @@ class Variables(Carrier):
             scope = self._graph.scopes[path]
             names = [each for each in scope.read() if f"{path}={each}" in encoded]
             is_foreign = scope.path in self._graph.by_kind[Kind.FOREIGN]
-            for flag, kind in outputs.find_flags(scope, self._graph.find_owner(scope), name, names, is_foreign).items():
+            flags = outputs.find_flags(scope, self._graph.find_owner(scope), name, names, is_foreign)
+            if scope.path.partition(":")[0] in self._graph.plain and not is_exempt(type(scope.get(name))):
+                flags = dict.fromkeys(names, Deviation.REPORTING)  # It may be a client with a handle of its own.
+            for flag, kind in flags.items():
                 if not is_inside(key := f"{path}={flag}", covered):
                     del encoded[key]
                     if scope.is_script:

@@ -1,0 +1,187 @@
+"""A plain Python object is restored whichever package defines it, and a service or a large dataset is not copied."""
+
+import configparser
+import ctypes
+import socket
+import threading
+import uuid
+import weakref
+from contextlib import closing
+
+import numpy as np
+import optuna
+import pytest
+import torch
+from scipy.sparse import lil_matrix
+from torch import distributions, nn
+from torch.utils.data import ConcatDataset, DataLoader, DistributedSampler, Subset, TensorDataset
+
+from disttrain_runtime.recovery.tracking import plain
+from disttrain_runtime.recovery.tracking.graph import ObjectGraph
+from support.harness.tracked_state import Process, restart
+
+pytestmark = pytest.mark.torch
+
+
+def create_pool():
+    return TensorDataset(torch.arange(4000.0))
+
+
+def create_parser():
+    parser = configparser.ConfigParser()
+    parser["train"] = {"phase": "a"}
+    return parser
+
+
+def create_study():
+    return optuna.create_study(sampler=optuna.samplers.TPESampler(seed=0, n_startup_trials=1))
+
+
+def run_trial(study):
+    trial = study.ask()
+    study.tell(trial, trial.suggest_float("rate", 0, 1))
+    return [each.value for each in study.trials]
+
+
+def create_weak_table():
+    return [key := nn.ReLU(), weakref.WeakKeyDictionary(), key]
+
+
+def count(owner):
+    owner.calls = getattr(owner, "calls", 0) + 1
+    return owner.calls
+
+
+def count_by_key(value):
+    value[1][value[0]] = value[1].get(value[0], 0) + 1
+    return value[1][value[0]]
+
+
+def add_to_matrix(matrix):
+    matrix[0, 1] += 1
+    return matrix.toarray().tolist()
+
+
+def replace_item(array):
+    array[0, 1] = {"before": array[0, 1]}
+    return array.tolist()
+
+
+class History(list):
+    pass
+
+
+class Point(ctypes.Structure):
+    _fields_ = (("calls", ctypes.c_int), ("place", ctypes.c_double * 2))
+
+
+CHANGED = {
+    "study": (create_study, run_trial),
+    "sparse matrix": (lambda: lil_matrix((2, 2)), add_to_matrix),
+    "array of objects": (lambda: np.empty((2, 2), object), replace_item),
+    "parser": (create_parser, lambda p: p.set("train", "phase", p["train"]["phase"] + "b") or p["train"]["phase"]),
+    "weak keys": (create_weak_table, count_by_key),
+    "function": (lambda: lambda: None, count),
+    "tensor": (lambda: torch.zeros(2), count),
+    "parameter": (lambda: nn.Parameter(torch.zeros(2)), count),
+    "subclass of list": (History, count),
+    "thread-local": (threading.local, count),
+    "structure": (Point, count),
+    "distribution": (lambda: distributions.Beta(1.0, 2.0), lambda beta: beta._dirichlet.concentration.add_(1).tolist()),
+}
+
+
+@pytest.mark.parametrize("kind", CHANGED)
+def test_changed_object_continues(kind):
+    create, advance = CHANGED[kind]
+    old, new, losses = restart(create, lambda owner: advance(owner.value))
+    assert (advance(new.value), losses) == (advance(old.value), {})
+
+
+def create_squashed():
+    squashed = distributions.TransformedDistribution(distributions.Normal(1.0, 2.0), [distributions.TanhTransform()])
+    assert squashed.transforms[0].inv  # The two refer to each other, one of them weakly.
+    return squashed
+
+
+def evaluate(distribution):
+    return distribution.log_prob(torch.full((2,), 0.5)).tolist()
+
+
+CREATED = {
+    "Beta": (lambda: distributions.Beta(torch.rand(2), 2.0), evaluate),
+    "Independent": (lambda: distributions.Independent(distributions.Normal(torch.rand(2), 1.0), 1), evaluate),
+    "transformed": (create_squashed, evaluate),
+    "UUID": (uuid.uuid4, str),
+    "array of objects": (lambda: np.array([[1], [2, 3]], object), np.ndarray.tolist),
+    "sampler": (lambda: DistributedSampler(range(9), 2, 1, seed=5), list),
+}
+
+
+@pytest.mark.parametrize("kind", CREATED)
+def test_new_object_is_copied(kind):
+    create, read = CREATED[kind]
+    old, new, losses = restart(lambda: None, lambda owner: setattr(owner, "value", create()))
+    assert (read(new.value), losses) == (read(old.value), {})
+
+
+def test_new_subset_refers_to_the_pool_that_only_its_predecessor_held():
+    old, new = (Process(lambda: Subset(ConcatDataset([create_pool()]), [0])) for _ in range(2))
+    pool = new.owner.value.dataset.datasets[0]
+    old.owner.value = Subset(old.owner.value.dataset.datasets[0], [3, 5])
+    export = old.save()
+    assert new.load(export) == {} and not any(entry.tensors for entry in export.entries.values())
+    assert new.owner.value.dataset is pool and new.owner.value.indices == [3, 5]
+
+
+def test_large_new_dataset_is_not_copied(monkeypatch):
+    monkeypatch.setattr(plain, "MAX_DATA_BYTES", 1000)
+    process = Process(lambda: None)
+    for dataset in (create_pool(), Subset(range(4), [0]), create_pool()):
+        process.owner.value = dataset
+        assert ("owner=value" in process.save().entries) == isinstance(dataset, Subset)
+
+
+def test_sampler_of_a_new_loader_stays_that_of_the_loader():
+    """The script goes on calling `set_epoch`, which must reach the loader."""
+    old, new = Process(lambda: None), Process(lambda: None)
+    old.owner.value = DistributedSampler(range(9), 1, 0)
+    old.owner.value.set_epoch(3)
+    loader = DataLoader(range(9), sampler=DistributedSampler(range(9), 1, 0))
+    new.owner.value = loader.sampler
+    new.load(old.save())
+    assert new.owner.value is loader.sampler
+
+
+def test_gradients_that_a_library_keeps_in_a_parameter_are_not_copied():
+    process = Process(lambda: nn.Parameter(torch.zeros(2)))
+    process.owner.value.grad_sample = torch.zeros(8, 2)
+    assert not any(entry.tensors for entry in process.save().entries.values())
+
+
+def test_study_in_a_shared_storage_is_left_alone(tmp_path):
+    def create():
+        storage = optuna.storages.JournalStorage(optuna.storages.journal.JournalFileBackend(str(tmp_path / "log")))
+        return optuna.create_study(storage=storage, study_name="shared", load_if_exists=True)
+
+    process = Process(create)
+    run_trial(process.owner.value)
+    assert not any("value" in key for key in process.save().entries)
+
+
+def test_object_that_connects_during_training_is_left_alone():
+    def connect(owner):
+        with closing(socket.socket()) as owner.value.socket:
+            owner.value.set("train", "phase", "connected")
+
+    assert restart(create_parser, connect)[1].value["train"]["phase"] == "a"
+
+
+def test_plain_objects_do_not_change_the_paths_in_stored_states():
+    parser, registered = create_parser(), {}
+    parser.table = registered
+    graph = ObjectGraph({}, {})
+    graph.add({"all": [parser]})
+    graph.add({"registered": registered})
+    graph.add_plain()
+    assert graph.paths[id(registered)] == "registered" and graph.paths[id(parser._sections)] == "all[0]._sections"
