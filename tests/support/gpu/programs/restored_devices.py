@@ -12,7 +12,8 @@ from disttrain_runtime.distributed import other_streams
 from disttrain_runtime.distributed.group import SoloGroup
 from disttrain_runtime.recovery.rank_state import capture_rng, join_parts, preserve_rng, restore_rng, split_parts
 from disttrain_runtime.recovery.snapshots.state_file import StateFile
-from disttrain_runtime.recovery.tracking.encoding import Decoder, Encoder, read_live
+from disttrain_runtime.recovery.tracking.contents import read_contents
+from disttrain_runtime.recovery.tracking.encoding import Decoder, Encoder
 from disttrain_runtime.recovery.tracking.graph import ObjectGraph
 from disttrain_runtime.recovery.tracking.optimizers import OptimizerState
 from disttrain_runtime.recovery.tracking.tracker import StateRoots
@@ -66,7 +67,7 @@ def check_values_return_to_each_gpu():
         devices = [tensor.device for tensor in tensors]
         assert [each.device for each in restore_layouts(pass_through_file(tensors))] == devices
         graph = ObjectGraph({}, {})
-        encoded = Encoder(graph, read_live).encode("", [tensors, devices, list(map(torch.Generator, devices))])
+        encoded = Encoder(graph, read_contents).encode("", [tensors, devices, list(map(torch.Generator, devices))])
         copies, named, generators = Decoder(graph, own).decode("", encoded)
         assert [each.device for each in copies] == named == [each.device for each in generators] == devices
 

@@ -37,7 +37,7 @@ from disttrain_runtime.integrations.loops.layers import Layer, list_layers
 from disttrain_runtime.integrations.loops.position import CursorPosition, SourcePositions
 from disttrain_runtime.rank.checks import Check, RecoveryChecks
 from disttrain_runtime.recovery.tracking.classes import get_package, is_buffer, read_attributes
-from disttrain_runtime.recovery.tracking.kinds import Kind, classify, classify_type, is_script_module
+from disttrain_runtime.recovery.tracking.kinds import Kind, classify, classify_type, is_script_module, read_children
 from disttrain_runtime.training_calls.frames import read_frame, write_frame
 from disttrain_runtime.training_calls.loop_common.variables import list_live_names
 
@@ -235,8 +235,7 @@ def _list_function_variables(text: str, function: Any) -> Iterator[tuple[str, An
 def _list_children(text: str, value: Any) -> list[tuple[str, Any]]:
     cls = type(value)
     if cls in (dict, list, tuple) and len(value) <= _MAX_ITEMS:
-        items = value.items() if cls is dict else enumerate(value)
-        return [(f"{text}[{key!r}]", item) for key, item in items if type(key) in (int, str)]
+        return [(f"{text}[{key!r}]", item) for key, item in read_children(value).items() if type(key) in (int, str)]
     is_object = classify_type(cls) in (Kind.OBJECT, Kind.FOREIGN) or issubclass(cls, threading.Thread)
     if not is_object or (issubclass(cls, nn.Module) and get_package(cls) == "torch"):
         return []

@@ -11,14 +11,14 @@ from torch import Tensor, nn
 
 from disttrain_runtime.recovery.tracking import kinds
 from disttrain_runtime.recovery.tracking.classes import read_attributes, write_attributes
-from disttrain_runtime.recovery.tracking.kinds import Kind, classify
+from disttrain_runtime.recovery.tracking.kinds import Kind, classify_type
 from disttrain_runtime.recovery.tracking.watchers import have_same_items
 from disttrain_runtime.serialization.parts import list_dense_parts
 
 
 def read_contents(value: Any) -> Any:
     """Return the contents of a mutable object, one level deep. Tensors and arrays are not copied."""
-    read: Callable[[Any], Any] = _READERS.get(classify(value), read_attributes)
+    read: Callable[[Any], Any] = _READERS.get(classify_type(type(value)), read_attributes)
     return read(value)
 
 
@@ -38,7 +38,7 @@ def copy_values(value: Any) -> Any:
 
 def write_contents(value: Any, contents: Any) -> None:
     """Give an object a result of `read_contents`, in place."""
-    kind = classify(value)
+    kind = classify_type(type(value))
     if kind is Kind.TENSOR:
         _write_tensor(value, contents)
     elif kind is Kind.ARRAY:

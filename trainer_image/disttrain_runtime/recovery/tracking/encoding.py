@@ -42,10 +42,10 @@ from disttrain_runtime.recovery.tracking.classes import (
     has_native_state,
     is_buffer,
     is_service,
-    read_attributes,
     write_attributes,
 )
 from disttrain_runtime.recovery.tracking.columns import ColumnDecoder, ColumnEncoder, NotPlainError
+from disttrain_runtime.recovery.tracking.contents import read_contents
 from disttrain_runtime.recovery.tracking.credentials import decrypt_credentials, encrypt_credentials
 from disttrain_runtime.recovery.tracking.graph import MISSING, ObjectGraph, is_inside, is_script_function
 from disttrain_runtime.recovery.tracking.kinds import (
@@ -54,14 +54,12 @@ from disttrain_runtime.recovery.tracking.kinds import (
     Kind,
     classify,
     classify_type,
-    copy_items,
     create_frozen,
     get_proxied,
     is_native_object,
     is_torch_helper,
     is_view_of_data,
     make_generator,
-    read_generator,
     replace_items,
 )
 from disttrain_runtime.recovery.tracking.outputs import Placeholder
@@ -418,7 +416,7 @@ class ExactEncoder(Encoder):
     """
 
     def __init__(self, graph: ObjectGraph, modules: Collection[str]) -> None:
-        super().__init__(graph, read_live, cache(lambda: Anchors(graph.objects, graph.by_kind[Kind.TENSOR])))
+        super().__init__(graph, read_contents, cache(lambda: Anchors(graph.objects, graph.by_kind[Kind.TENSOR])))
         self._modules = modules
         self._addresses = Addresses(graph)
 
@@ -539,18 +537,6 @@ def read_native_state(value: Any) -> Any:
         with suppress(Exception):  # A class may refuse with any error.
             return value.__getstate__()
     raise EncodingError(value)
-
-
-def read_live(value: Any) -> Any:
-    """Return the present contents of a mutable object, one level deep. Tensors and arrays are not copied."""
-    kind = classify_type(type(value))
-    if kind is Kind.TENSOR:
-        return [part.detach() for part in list_dense_parts(value)]
-    if kind is Kind.ARRAY:
-        return value.view()
-    if kind is Kind.GENERATOR:
-        return read_generator(value)
-    return copy_items(value) if kind is Kind.CONTAINER else read_attributes(value)
 
 
 def _is_trained_leaf(tensor: Tensor) -> bool:

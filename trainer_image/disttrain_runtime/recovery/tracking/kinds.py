@@ -84,6 +84,10 @@ class Kind(enum.Enum):
     """A library's object, such as a simulator. Its attributes are its state, apart from its caches."""
 
 
+ENTERED = (Kind.TUPLE, Kind.CONTAINER, Kind.OBJECT, Kind.FOREIGN)
+"""The kinds of object that consist of the result of `read_children`."""
+
+
 class Adapter(ABC):
     """State that is read and written through methods."""
 
@@ -144,22 +148,30 @@ def _is_flat(value: object) -> bool:
     return all(classify_type(cls) in data or cls is torch.distributed.ProcessGroup for cls in held)
 
 
+def read_children(value: Any, max_items: int | None = None) -> dict[Any, Any]:
+    """Return the items of a container by their keys or positions, and the attributes of any other object.
+
+    `max_items` limits the items, but not the attributes. No method of a subclass of dict runs.
+    """
+    cls: type = type(value)
+    if base := next((each for each in DICTS if issubclass(cls, each)), None):
+        return dict(islice(base.items(value), max_items))
+    if classify_type(cls) in (Kind.CONTAINER, Kind.TUPLE):
+        return dict(enumerate(islice(value, max_items)))
+    return read_attributes(value)
+
+
 def list_members(value: object) -> list[Any]:
     """Return an object and a sample of its members at any depth, nearest first. Modules are not entered."""
     members: list[Any] = [value]
     seen = {id(value)}
     for member in members:
-        kind = classify_type(cls := type(member))
-        children = []
-        with suppress(Exception):  # A proxy can raise anything when it is read.
-            if kind in (Kind.CONTAINER, Kind.TUPLE):
-                children = list(islice(list_values(member), _SAMPLED_ITEMS))
-            elif kind in (Kind.OBJECT, Kind.FOREIGN) and not issubclass(cls, nn.Module):
-                children = list(read_attributes(member).values())
-        for child in children:
-            if type(child) not in SCALAR_TYPES and id(child) not in seen:
-                seen.add(id(child))
-                members.append(child)
+        if classify_type(cls := type(member)) in ENTERED and not issubclass(cls, nn.Module):
+            with suppress(Exception):  # A proxy can raise anything when it is read.
+                for child in read_children(member, _SAMPLED_ITEMS).values():
+                    if type(child) not in SCALAR_TYPES and id(child) not in seen:
+                        seen.add(id(child))
+                        members.append(child)
         if len(members) >= _MAX_PARTS:
             break
     return members

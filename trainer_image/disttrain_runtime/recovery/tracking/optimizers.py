@@ -30,6 +30,7 @@ from disttrain_runtime.recovery.dtensors import get_local_tensor
 from disttrain_runtime.recovery.snapshots.state_file import StateFile
 from disttrain_runtime.recovery.tracking import kinds
 from disttrain_runtime.recovery.tracking.classes import read_attributes
+from disttrain_runtime.recovery.tracking.contents import read_contents, write_contents
 from disttrain_runtime.recovery.tracking.encoding import (
     Addresses,
     Encoded,
@@ -38,7 +39,6 @@ from disttrain_runtime.recovery.tracking.encoding import (
     ExactEncoder,
     is_managed,
     is_plain_object,
-    read_live,
 )
 from disttrain_runtime.recovery.tracking.graph import MISSING, ObjectGraph
 from disttrain_runtime.recovery.tracking.kinds import SCALAR_TYPES, Kind, classify_type
@@ -308,7 +308,7 @@ class OptimizerState:
 
     def _list_attributes(self) -> list[_Piece]:
         pieces = [
-            _Piece(_TENSOR if isinstance(value, Tensor) else _CONTENTS, path, "", read_live(value))
+            _Piece(_TENSOR if isinstance(value, Tensor) else _CONTENTS, path, "", _read_piece(value))
             for path, value in self._mutable.items()
         ]
         for path, owner in self._owners.items():
@@ -504,7 +504,7 @@ class OptimizerState:
         """Put a piece in place. `kept` has the hyperparameter that stands for each decoded tensor."""
         target = self._graph.objects[piece.path]
         if piece.section in (_CONTENTS, _TENSOR):
-            _write_contents(target, piece.value)
+            _write_piece(target, piece.value)
             return
         ((key, value),) = piece.value.items()
         if piece.section == _ATTRIBUTE:
@@ -721,20 +721,16 @@ def _encode(encoder: ExactEncoder, name: str, piece: _Piece) -> Encoded:
     return (encoder.encode_copy if piece.section == _TENSOR else encoder.encode)(name, piece.value)
 
 
-def _write_contents(target: Any, contents: Any) -> None:
-    """Load the result of `read_live`."""
-    kind = classify_type(type(target))
-    if kind is Kind.CONTAINER:
-        kinds.replace_items(target, contents)
-    elif kind is Kind.GENERATOR:
-        kinds.write_generator(target, contents)
-    elif kind is Kind.ARRAY:
-        target[...] = contents
-    elif [(p.shape, p.dtype) for p in list_dense_parts(target)] == [(p.shape, p.dtype) for p in contents]:
-        for part, values in zip(list_dense_parts(target), contents, strict=True):
-            part.copy_(values)
+def _read_piece(value: Any) -> Any:
+    """Return the contents of a mutable object. A tensor gives new views, because it would be encoded as its path."""
+    return [part.detach() for part in list_dense_parts(value)] if isinstance(value, Tensor) else read_contents(value)
+
+
+def _write_piece(target: Any, contents: Any) -> None:
+    if isinstance(target, Tensor) and [part.shape for part in list_dense_parts(target)] != [p.shape for p in contents]:
+        (target.data,) = contents  # A step has resized it, and may have moved it to another device.
     else:
-        (target.data,) = contents
+        write_contents(target, contents)
 
 
 def _describe(

@@ -15,7 +15,6 @@ from __future__ import annotations
 
 import io
 import re
-from collections import deque
 from collections.abc import Callable, Collection
 from concurrent.futures import Future
 from dataclasses import dataclass
@@ -32,11 +31,11 @@ from disttrain_runtime.recovery.tracking.classes import (
     has_finalizer,
     is_buffer,
     is_service,
-    read_attributes,
     write_attributes,
 )
 from disttrain_runtime.recovery.tracking.graph import Scope
 from disttrain_runtime.recovery.tracking.kinds import (
+    ENTERED,
     FROZEN_DICTS,
     SERVICES,
     Kind,
@@ -47,6 +46,7 @@ from disttrain_runtime.recovery.tracking.kinds import (
     is_script_module,
     is_view_of_data,
     list_members,
+    read_children,
     replace_items,
 )
 
@@ -58,7 +58,6 @@ OUTPUT_NAME = re.compile(
 """Matches the names of the usual classes of outputs."""
 _TIME_NAME = re.compile(r"time|start|began|elapsed|(^|_)(t0|tic)$")
 _ABSENT = object()
-_ENTERED = (Kind.TUPLE, Kind.CONTAINER, Kind.OBJECT, Kind.FOREIGN)
 
 
 @dataclass(frozen=True, slots=True)
@@ -141,13 +140,13 @@ def fill_placeholders(
         if id(item) not in known and (target := get_proxied(item)) is not None:
             target = fill(target, get_proxied(own))
             return _ABSENT if target is _ABSENT else MappingProxyType(target)
-        if id(item) in known or (kind := classify_type(type(item))) not in _ENTERED:
+        if id(item) in known or (kind := classify_type(type(item))) not in ENTERED:
             return item
         if id(item) in results:
             return results[id(item)]
         results[id(item)] = item
         is_present = type(own) is type(item) or (kind is Kind.CONTAINER and isinstance(own, type(item)))
-        parts, own_parts = _read_parts(item), _read_parts(own) if is_present else {}
+        parts, own_parts = read_children(item), read_children(own) if is_present else {}
         filled = {key: fill(part, own_parts.get(key)) for key, part in parts.items()}
         absent = [key for key, part in filled.items() if part is _ABSENT]
         if absent and (not is_present or kind is Kind.TUPLE):
@@ -170,14 +169,6 @@ def _fill_placeholder(placeholder: Placeholder, own: Any) -> Any:
     return own
 
 
-def _read_parts(value: Any) -> dict[Any, Any]:
-    if isinstance(value, dict) or type(value) in FROZEN_DICTS:
-        return dict(value)
-    if isinstance(value, list | tuple | deque | set | frozenset):
-        return dict(enumerate(value))
-    return read_attributes(value)
-
-
 def _write_parts(value: Any, parts: dict[Any, Any]) -> Any:
     kind = classify_type(type(value))
     if kind is Kind.TUPLE:
@@ -196,9 +187,9 @@ def may_affect_training(value: Any) -> bool:
         return False
     if any(type(member) is Placeholder and member.progress is not None for member in list_members(value)):
         return True
-    if classify_type(cls) not in _ENTERED:
+    if classify_type(cls) not in ENTERED:
         return False
-    names = [str(name) for name, part in _read_parts(value).items() if _has_numbers(str(name), part)]
+    names = [str(name) for name, part in read_children(value).items() if _has_numbers(str(name), part)]
     if names and is_script_module(cls.__module__) and not issubclass(cls, nn.Module):
         return script_code.are_attributes_used(cls, names)
     return bool(names)
@@ -214,7 +205,7 @@ def _has_numbers(name: str, value: Any) -> bool:
         kind = classify_type(type(member))
         if kind in (Kind.TENSOR, Kind.ARRAY, Kind.GENERATOR) or isinstance(member, nn.Module):
             return True
-        if kind in _ENTERED and any(type(part) in (bool, int, float) for part in _read_parts(member).values()):
+        if kind in ENTERED and any(type(part) in (bool, int, float) for part in read_children(member).values()):
             return True
     return False
 

@@ -10,12 +10,11 @@ into common storage again, whoever has loaded them.
 
 from __future__ import annotations
 
-import gc
 from bisect import bisect_right
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
-from itertools import compress, pairwise
+from itertools import pairwise
 from typing import Any, NamedTuple
 from weakref import WeakKeyDictionary
 
@@ -23,6 +22,7 @@ import torch
 from torch import Tensor, nn
 
 from disttrain_runtime.recovery.dtensors import get_local_tensor, list_local_tensors
+from disttrain_runtime.recovery.tracking.classes import find_instances
 from disttrain_runtime.serialization.parts import list_dense_parts
 from disttrain_runtime.torch_compat.tensors import get_base, get_version, has_storage, wrap_shard
 
@@ -184,8 +184,7 @@ class SharedStorage:
         self._extents = {key: locate_memory(tensor) for key, tensor in self._list_tensors({}).items()}
         self._versions: WeakKeyDictionary[Any, int] = WeakKeyDictionary()
         """The number of writes by the set-up to each storage of the process, whether or not a root leads to it."""
-        objects = gc.get_objects()
-        for tensor in compress(objects, map(set(map(id, _PLAIN_TENSORS)).__contains__, map(id, map(type, objects)))):
+        for tensor in [each for each in find_instances(Tensor) if type(each) in _PLAIN_TENSORS]:
             with suppress(RuntimeError):  # Sparse tensors have no storage, and inference tensors have no counter.
                 storage = tensor.untyped_storage()
                 self._versions[storage] = max(get_version(tensor), self._versions.get(storage, 0))
