@@ -153,6 +153,13 @@ def test_sampler_of_a_new_loader_stays_that_of_the_loader():
     assert new.owner.value is loader.sampler
 
 
+def test_sampler_of_another_number_of_ranks_is_not_restored():
+    old, new = Process(lambda: DistributedSampler(range(9), 2, 0)), Process(lambda: DistributedSampler(range(9), 3, 2))
+    old.owner.value = DistributedSampler(range(9), 2, 0)
+    new.load(old.save())
+    assert (new.owner.value.num_replicas, new.owner.value.rank) == (3, 2)
+
+
 def test_gradients_that_a_library_keeps_in_a_parameter_are_not_copied():
     process = Process(lambda: nn.Parameter(torch.zeros(2)))
     process.owner.value.grad_sample = torch.zeros(8, 2)

@@ -121,7 +121,8 @@ def fill_placeholders(
         current: Any object.
         known: The IDs of the objects that decoding has not created.
         list_data_in_use: Returns the IDs of the loaders' datasets and samplers. If the script has created one again,
-            it stays, because a call such as `sampler.set_epoch` must reach the loader.
+            it stays, because a call such as `sampler.set_epoch` must reach the loader. So does a sampler that
+            has another rank or number of replicas after a resize.
 
     Returns:
         The value, or `current` if all of it is left out, and the parts that are left out.
@@ -135,12 +136,14 @@ def fill_placeholders(
     def fill(item: Any, own: Any) -> Any:
         if type(item) is Placeholder:
             return _fill_placeholder(item, own)
-        if plain.is_data(item) and type(own) is type(item) and id(item) not in known and id(own) not in known:
-            return own if id(own) in list_data_in_use() else item
+        is_new_data = plain.is_data(item) and type(own) is type(item) and id(item) not in known
+        if is_new_data and (_has_other_share(item, own) or (id(own) not in known and id(own) in list_data_in_use())):
+            return own
         if id(item) not in known and (target := get_proxied(item)) is not None:
             target = fill(target, get_proxied(own))
             return _ABSENT if target is _ABSENT else MappingProxyType(target)
-        if id(item) in known or (kind := classify_type(type(item))) not in ENTERED:
+        kind = classify_type(cls := type(item))
+        if id(item) in known or not (kind in ENTERED or (kind is Kind.RESOURCE and plain.is_plain_class(cls))):
             return item
         if id(item) in results:
             return results[id(item)]
@@ -159,6 +162,10 @@ def fill_placeholders(
 
     result = fill(value, current)
     return (current, [value]) if result is _ABSENT else (result, omitted)
+
+
+def _has_other_share(first: Any, second: Any) -> bool:
+    return any(getattr(first, name, None) != getattr(second, name, None) for name in ("rank", "num_replicas"))
 
 
 def _fill_placeholder(placeholder: Placeholder, own: Any) -> Any:
