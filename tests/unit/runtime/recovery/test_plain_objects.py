@@ -145,12 +145,13 @@ def test_large_new_dataset_is_not_copied(monkeypatch):
 def test_sampler_of_a_new_loader_stays_that_of_the_loader():
     """The script goes on calling `set_epoch`, which must reach the loader."""
     old, new = Process(lambda: None), Process(lambda: None)
-    old.owner.value = DistributedSampler(range(9), 1, 0)
+    old.owner.value = old.owner.argument = DistributedSampler(range(9), 1, 0)
     old.owner.value.set_epoch(3)
+    old.owner.value.cache = torch.zeros(2)
     loader = DataLoader(range(9), sampler=DistributedSampler(range(9), 1, 0))
-    new.owner.value = loader.sampler
-    new.load(old.save())
-    assert new.owner.value is loader.sampler
+    new.owner.value = new.owner.argument = loader.sampler
+    assert new.load(old.save()) == {}
+    assert new.owner.value is new.owner.argument is loader.sampler
 
 
 def test_sampler_of_another_number_of_ranks_is_not_restored():

@@ -617,7 +617,7 @@ class Decoder:
             "storage of": self._decode_anchored,
             "alias": self._decode_alias,
             "array alias": lambda view: self._decode(view).numpy(),
-            "label": self._labeled.__getitem__,
+            "label": self._decode_label,
             "item": lambda name, number: self._columns[name].objects[number],
             "class": self._find_class,
             "enum": lambda name, member: self._find_class(name).__members__[member],
@@ -683,6 +683,10 @@ class Decoder:
     def _decode_output(self, name: str, progress: int | str | None, path: str | None = None) -> Placeholder:
         self.has_outputs = True
         return Placeholder(name, progress, path)
+
+    def _decode_label(self, label: str) -> Any:
+        self.has_data |= plain.is_data(self._labeled[label])
+        return self._labeled[label]
 
     def _decode_items(self, items: Any) -> Any:
         if isinstance(items, dict):

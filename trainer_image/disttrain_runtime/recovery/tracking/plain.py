@@ -120,11 +120,11 @@ def _list_children(value: Any, kind: Kind) -> list[Any] | None:
 
 
 def list_inner_data(value: object) -> Iterator[tuple[str, Any]]:
-    """Yield the datasets and samplers that a loader, a dataset or a sampler holds, after the ends of their paths."""
+    """Yield the datasets, samplers and loaders that one of these holds, each after the end of its path."""
     for name, member in getattr(value, "__dict__", {}).items():
         if type(member) in (list, tuple) and len(member) <= _MAX_PARTS:
             yield from ((f".{name}[{index}]", item) for index, item in enumerate(member) if is_data(item))
-        elif is_data(member):
+        elif is_data(member) or issubclass(type(member), DataLoader):  # Accelerate's loader has another inside.
             yield f".{name}", member
 
 

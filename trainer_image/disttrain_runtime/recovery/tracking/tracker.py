@@ -66,6 +66,8 @@ class StateTracker:
         self._step = self._num_reviews = self._num_known_entries = 0
         self.copied_ids: set[int] = set()
         self.covered: list[str] = []
+        self._data_keys: set[str] = set()
+        """The loaded entries with a new dataset or sampler, for which this process may have kept its own."""
         graph = self.graph = walk_roots(roots)
         self._other_optimizers: OtherOptimizers | None = None
         parameters, external = self._complete_graph(optimizer_ids)
@@ -239,7 +241,7 @@ class StateTracker:
 
     def is_comparable(self, key: str) -> bool:
         """Return whether an entry has the same tensors after a load. `load_state_dict` may copy or share them."""
-        return key != MODES and not is_inside(key, self._state_dicts.list_owners())
+        return key != MODES and key not in self._data_keys and not is_inside(key, self._state_dicts.list_owners())
 
     def find_undecodable(self, entries: Mapping[str, Encoded]) -> Losses:
         """Describe the entries that `load` would refuse. Nothing is changed, and large ones are not tried."""
@@ -283,6 +285,7 @@ class StateTracker:
 
         def decode(key: str, encoded: Encoded) -> Any:
             value = decoder.decode(key, encoded)
+            self._data_keys.update([key] if decoder.has_data else ())
             has_own = key in current or self._find_carrier(key) is self._variables
             if decoder.has_outputs or (decoder.has_data and has_own):
                 own = current[key] if key in current else self._variables.get_value(key)
