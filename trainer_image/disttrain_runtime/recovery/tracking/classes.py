@@ -1,7 +1,8 @@
 """Tells from a class the purpose of its instances, and whether their attributes are all that they consist of.
 
 `kinds` uses these facts for the classes of libraries. They rest on Python's standard library and on common names, so
-they hold for any library.
+they hold for any library. `plain` may still enter an object that is named like a service, but only after all others,
+because the paths in stored states depend on that order.
 """
 
 from __future__ import annotations

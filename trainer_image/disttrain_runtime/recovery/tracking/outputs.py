@@ -23,6 +23,7 @@ from typing import Any
 
 from torch import nn
 from torch.optim import Optimizer
+from torch.utils.data import Sampler
 
 from disttrain_runtime.rank.checks import Deviation
 from disttrain_runtime.recovery.tracking import holders, plain, positions, script_code
@@ -165,7 +166,8 @@ def fill_placeholders(
 
 
 def _has_other_share(first: Any, second: Any) -> bool:
-    return any(getattr(first, name, None) != getattr(second, name, None) for name in ("rank", "num_replicas"))
+    names = ("rank", "num_replicas") if isinstance(first, Sampler) else ()
+    return any(getattr(first, name, None) != getattr(second, name, None) for name in names)
 
 
 def _fill_placeholder(placeholder: Placeholder, own: Any) -> Any:
