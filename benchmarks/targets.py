@@ -44,6 +44,7 @@ COUNTS = {
     "silent_optimizers": "Optimizers that were restored wrongly without a report",
     "worse_than_torchrun": "Generated scripts that ended worse than under torchrun",
     "wrong_successes": "Generated scripts that succeeded with a wrong result",
+    "continued_share": "Generated scripts that ended right without going back beyond their last snapshot",
     "needless_stops": "Healthy programs that one kill stopped or sent back too far",
     "wrong_splits": "Generated tasks that a split trained wrongly",
     "split_share": "Share of those without any coupling that were accepted and matched",

@@ -1,4 +1,4 @@
-"""Kills each recipe of `benchmarks/compatibility` once, for `needless_stops`.
+"""Kills and stops each recipe of `benchmarks/compatibility` once, for `needless_stops`.
 
 `disttrain verify` places the kill a known number of steps after a snapshot, and its ranks record which steps they make.
 """
@@ -17,31 +17,38 @@ from typing import Any
 from benchmarks.compatibility.catalog import RECIPES, RecipeError, verify_recipe
 
 NAMES = [recipe.name for recipe in RECIPES]
-_STEPS = 12
-"""The length of the shortest recipes. Without it, the kill would be planned after their end."""
+_FAULTS = ("kill-rank-0", "sigterm")
 _STEPS_SINCE_SNAPSHOT = 4
 """The kill follows the snapshot by three steps, or by four if the script does not call `backward` itself."""
 
 
 @dataclass(frozen=True, slots=True)
-class KillOutcome:
-    """Where a recipe has continued, and why that is a needless stop, if it is one."""
+class Outcome:
+    """Where a recipe has continued after each fault, and why that is a needless stop, if it is one."""
 
-    restart: str
+    restarts: list[str]
     detail: str
 
 
-def judge_kill(row: Mapping[str, Any]) -> KillOutcome:
-    """Judge the row of a kill in the report of `disttrain verify`."""
-    restart = f"0:{row['afterStep']}->0:{row['afterStep'] - row['lostSteps']}"
+def judge_report(report: Mapping[str, Any]) -> Outcome:
+    """Judge the report of `disttrain verify`."""
+    restarts = [f"0:{row['afterStep']}->0:{row['afterStep'] - row['lostSteps']}" for row in report["faults"]]
+    problems = list(map(_find_problem, report["faults"]))
+    # The command continues from an incomplete state, from which a job would go back. All recipes are seeded.
+    problems.append(report["recoveryMessage"] if report["recoveryExact"] == "False" else "")
+    return Outcome(restarts, next(filter(None, problems), ""))
+
+
+def _find_problem(row: Mapping[str, Any]) -> str:
     if row["verdict"] == "Failed":
-        return KillOutcome(restart, row["detail"])
-    if row["method"] != "Memory" or row["lostSteps"] > _STEPS_SINCE_SNAPSHOT:
-        return KillOutcome(restart, f"it has repeated {row['lostSteps']} steps, with the method {row['method']}")
-    return KillOutcome(restart, "")
+        return str(row["detail"])
+    is_kill = row["fault"] != "sigterm"
+    if row["lostSteps"] > _STEPS_SINCE_SNAPSHOT * is_kill or (is_kill and row["method"] != "Memory"):
+        return f"it has repeated {row['lostSteps']} steps after {row['fault']}, with the method {row['method']}"
+    return ""
 
 
-def kill_recipes(names: Sequence[str], deadline: float) -> Iterator[tuple[str, KillOutcome]]:
+def interrupt_recipes(names: Sequence[str], deadline: float) -> Iterator[tuple[str, Outcome]]:
     """Yield the outcome of each named recipe that can be run, and begin none after a time of `time.monotonic`."""
     if unknown := set(names) - set(NAMES):
         raise SystemExit(f"There is no recipe {min(unknown)}. Choose from {', '.join(NAMES)}.")
@@ -50,17 +57,18 @@ def kill_recipes(names: Sequence[str], deadline: float) -> Iterator[tuple[str, K
             continue
         folder = Path(tempfile.mkdtemp(prefix=f"disttrain-bench-{recipe.name}-"))
         try:
-            report = verify_recipe(recipe, folder, ["--fault=kill-rank-0", f"--steps={_STEPS}"])
+            report = verify_recipe(recipe, folder, ["--baseline", *(f"--fault={fault}" for fault in _FAULTS)])
         except RecipeError as error:
             print(error, file=sys.stderr)
             continue
-        if not report["faults"]:
-            print(f"{recipe.name} has ended before its kill. See {report['directory']}.", file=sys.stderr)
+        if len(report["faults"]) < len(_FAULTS):
+            print(f"{recipe.name} has ended before one of its faults. See {report['directory']}.", file=sys.stderr)
             continue
-        outcome = judge_kill(report["faults"][0])
+        outcome = judge_report(report)
+        restarts = ", ".join(outcome.restarts)
         if outcome.detail:
-            print(f"{recipe.name} WORSE: {outcome.detail} [{outcome.restart}, {report['directory']}]", flush=True)
+            print(f"{recipe.name} WORSE: {outcome.detail} [{restarts}, {report['directory']}]", flush=True)
         else:
-            print(f"{recipe.name} ok [{outcome.restart}, {report['faults'][0]['verdict']}]", flush=True)
+            print(f"{recipe.name} ok [{restarts}]", flush=True)
             shutil.rmtree(folder)
         yield recipe.name, outcome

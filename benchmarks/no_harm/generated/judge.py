@@ -39,11 +39,6 @@ class Restart:
         """Return a summary, such as `0:14->0:12`."""
         return "{}:{}->{}:{}".format(*self.reached, *self.continued)
 
-    @property
-    def is_from_start(self) -> bool:
-        """Whether a training call that had begun was begun again."""
-        return self.continued[1] == 0 and self.continued < self.reached
-
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RunRecord:
@@ -119,15 +114,15 @@ def list_harms(
     return harms + _list_missing_output(ours, reference, undisturbed[0])
 
 
-def find_needless_stop(ours: RunRecord, snapshot_steps: int) -> str:
-    """Return how a healthy job has paid too much for one kill, or an empty string.
+def find_going_back(ours: RunRecord, snapshot_steps: int) -> str:
+    """Return how a job has continued from something older than its last snapshot, or an empty string.
 
-    The newest snapshot may not have been complete at the kill, so the job may continue from its predecessor.
+    A long job could not do that, and would fail instead. The newest snapshot may not have been complete at a kill, so
+    the job may continue from its predecessor.
     """
-    if not ours.has_succeeded:
-        return "the job has not succeeded"
+    trial, step = 0, 0
     for restart in ours.restarts:
-        trial, step = ours.restarts[0].reached
+        trial, step = max((trial, step), restart.reached)
         if restart.continued < (trial, step - 2 * snapshot_steps):
             return f"the job went back from step {step} to step {restart.continued[1]} of call {restart.continued[0]}"
     return ""

@@ -6,12 +6,14 @@ import random
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 
+from benchmarks.no_harm.generated.pipelines import HEALTHY_PIPELINES, PIPELINES
 from benchmarks.no_harm.generated.states import CHANGES, KINDS, ORDINARY, PLACES, State
 
 STEPS, EPOCH_STEPS = 24, 4
 """The length of a training call, and the interval of its saves."""
 LATE_STEP = 20
 """The last step with a fault in a script that has state."""
+_LAST_STOP = LATE_STEP - 3
 TIME_SCALE = 1 / 20
 """The factor for the waits of the scripts and for the time limits of disttrain."""
 FRAMEWORKS = ("trainer", "lightning")
@@ -28,8 +30,9 @@ HABITS = {
     "resume": ("direct", "atomic"),
 }
 """The variants of each habit."""
-RANDOMNESS = ("", "augmentation", "dropout", "shuffle", "unseeded")
-"""What a noisy script may also draw from the system's entropy."""
+RANDOMNESS = ("", "augmentation", "dropout", "shuffle", "unseeded", "unseeded-transform", "preview")
+"""What a noisy script may also draw from the system's entropy, or whenever a timer has expired."""
+HEALTHY_ACTIONS = ("kill", "stop")
 SIZINGS = {
     "trainer": ("stock", "own-loss", "own-loss", "divided-batch", "scaled-rate", "budget"),
     "lightning": ("stock", "warm-up", "teacher", "divided-batch", "scaled-rate", "budget"),
@@ -39,7 +42,7 @@ SIZINGS = {
 """How a script that is resized depends on its number of ranks."""
 UNEVEN = ("joined", "independent", "broken")
 """What ranks of unequal length do. The last kind fails under torchrun."""
-_FAMILY_WEIGHTS = {"habits": 22, "state": 50, "noise": 8, "resize": 12, "uneven": 8}
+_FAMILY_WEIGHTS = {"habits": 22, "state": 40, "pipeline": 12, "healthy": 9, "resize": 10, "uneven": 7}
 _CLIENT_WEIGHTS = {"loop": 60, "protect": 15, "plain": 5, "trainer": 10, "lightning": 10}
 _HABIT_WEIGHTS = {"shared": 1.3, "trigger": 1.3, "folder": 1.6, "wait": 1.3}
 _WAIT_WEIGHTS = {50: 1, 240: 6, 780: 3}
@@ -91,6 +94,10 @@ class Recipe:
     uneven: str = ""
     short_rank: int = 0
     """The rank that makes fewer steps, if they are uneven."""
+    pipeline: str = ""
+    change_step: int = 0
+    """The step after which training changes the pipeline."""
+    loader_workers: int = 0
 
     @property
     def has_fault(self) -> bool:
@@ -100,12 +107,18 @@ class Recipe:
     @property
     def is_exact(self) -> bool:
         """Whether a right result is equal to torchrun's in every bit."""
-        return not self.noise and not self.sizing
+        return not self.is_noisy and not self.sizing
+
+    @property
+    def is_noisy(self) -> bool:
+        """Whether two undisturbed runs differ."""
+        return bool(self.noise or self.randomness)
 
     def describe(self) -> str:
         """Return a summary in one line."""
         traits = {**self.habits, "noise": self.noise, "randomness": self.randomness, "sizing": self.sizing}
         traits |= {"uneven": self.uneven, "waits": self.wait_seconds}
+        traits |= {"pipeline": self.pipeline and f"{self.pipeline}:{self.change_step}", "loaders": self.loader_workers}
         parts = [f"{name}={value}" for name, value in traits.items() if value]
         parts += [state.describe() for state in self.states]
         fault = "no fault"
@@ -128,10 +141,10 @@ def _draw_any(rng: random.Random, seed: int) -> Recipe:
     (family,) = rng.choices(list(_FAMILY_WEIGHTS), list(_FAMILY_WEIGHTS.values()))
     if family == "state":
         return _draw_stateful(rng, seed)
-    if family == "noise":
-        recipe = _draw_noisy(rng, seed)
-        assert recipe.fault is not None
-        return replace(recipe, fault=replace(recipe.fault, action=rng.choice(("kill", "stop"))))
+    if family == "pipeline":
+        return _draw_with_pipeline(rng, seed)
+    if family == "healthy":
+        return _set_action(_draw_healthy(rng, seed), rng.choice(HEALTHY_ACTIONS))
     if family == "resize":
         return _draw_resized(rng, seed)
     if family == "uneven":
@@ -140,9 +153,19 @@ def _draw_any(rng: random.Random, seed: int) -> Recipe:
     return _draw_base(rng, seed, client, _draw_habits(rng, client, list(HABITS), rng.randint(2, 4)))
 
 
-def draw_healthy_recipe(seed: int) -> Recipe:
-    """Return the recipe of a protected script with noise and one kill, which must continue from a snapshot."""
-    return _drop_unused_submodule(_draw_noisy(random.Random(f"healthy-{seed}"), seed))
+def draw_healthy_recipe(seed: int, action: str) -> Recipe:
+    """Return the recipe of a protected script that must continue from a snapshot, with one of `HEALTHY_ACTIONS`."""
+    return _set_action(_drop_unused_submodule(_draw_healthy(random.Random(f"healthy-{seed}"), seed)), action)
+
+
+def _set_action(recipe: Recipe, action: str) -> Recipe:
+    assert recipe.fault is not None
+    if action == "kill":
+        return recipe
+    # The job makes a few more steps before it stops.
+    return replace(
+        recipe, fault=Fault(action, "after-update", recipe.fault.trial, min(recipe.fault.step, _LAST_STOP), 0)
+    )
 
 
 def _drop_unused_submodule(recipe: Recipe) -> Recipe:
@@ -202,23 +225,46 @@ def _draw_stateful(rng: random.Random, seed: int) -> Recipe:
     recipe = _draw_base(rng, seed, client, _draw_habits(rng, client, names, rng.choice((0, 0, 1, 2))))
     fault = _draw_kill(rng, rng.randrange(len(recipe.rates)), range(8, LATE_STEP + 1), recipe.ranks)
     if action == "stop":
-        fault = Fault(action, "after-update", fault.trial, rng.randint(8, LATE_STEP - 3), 0)
+        fault = Fault(action, "after-update", fault.trial, rng.randint(8, _LAST_STOP), 0)
     recipe = replace(recipe, fault=fault, noise=noise)
     kinds = [kind for kind in KINDS if _is_possible(kind, recipe)]
     return replace(recipe, states=_draw_states(rng, recipe, rng.sample(kinds, rng.choice((1, 1, 2)))))
 
 
-def _draw_noisy(rng: random.Random, seed: int) -> Recipe:
-    client = _draw_client(rng, excluded="plain")
-    recipe = _draw_base(rng, seed, client, _draw_habits(rng, client, ["log", "sweep", "resume"], rng.randint(0, 1)))
+def _draw_with_pipeline(rng: random.Random, seed: int) -> Recipe:
+    name = rng.choice([name for name in PIPELINES if name != "plain"])
+    recipe = _add_pipeline(rng, _draw_killed(rng, seed, rng.choice(PIPELINES[name].clients), ["log", "saves"]), name)
+    return _set_action(recipe, rng.choice(("kill", "kill", "stop")))
+
+
+def _add_pipeline(rng: random.Random, recipe: Recipe, name: str) -> Recipe:
+    assert recipe.fault is not None
+    step = rng.randint(1, min(recipe.fault.step, _LAST_STOP) - 1)
+    return replace(recipe, pipeline=name, change_step=step, loader_workers=int(rng.random() < 0.25), has_loader=True)
+
+
+def _draw_killed(rng: random.Random, seed: int, client: str, habits: Sequence[str]) -> Recipe:
+    recipe = _draw_base(rng, seed, client, _draw_habits(rng, client, habits, rng.randint(0, 1)))
     # From this step on, a start from step 0 cannot be taken for one from a snapshot.
     step = rng.randint(2 * recipe.snapshot_steps + 3, LATE_STEP)
     place = rng.choice(("in-step", "after-update"))
-    fault = Fault("kill", place, rng.randrange(len(recipe.rates)), step, rng.randrange(recipe.ranks))
-    randomness = rng.choice(RANDOMNESS)
+    return replace(
+        recipe, fault=Fault("kill", place, rng.randrange(len(recipe.rates)), step, rng.randrange(recipe.ranks))
+    )
+
+
+def _draw_healthy(rng: random.Random, seed: int) -> Recipe:
+    pipeline = rng.choice(HEALTHY_PIPELINES) if rng.random() < 0.4 else ""
+    randomness = rng.choice(("", "", "preview", "unseeded-transform") if pipeline else RANDOMNESS)
+    if randomness == "unseeded-transform" and pipeline in ("", "packed"):  # It needs the template's dataset.
+        pipeline = "plain"
+    client = rng.choice(PIPELINES[pipeline].clients) if pipeline else _draw_client(rng, excluded="plain")
+    # The script's own checkpoint would not have the position of a pipeline.
+    recipe = _draw_killed(rng, seed, client, ["log", "sweep"] if pipeline else ["log", "sweep", "resume"])
     if randomness == "shuffle" and (client == "trainer" or "resume" in recipe.habits):
         randomness = "augmentation"
-    recipe = replace(recipe, fault=fault, noise=rng.choice(_NOISE_LEVELS), randomness=randomness)
+    noise = 0 if pipeline or randomness == "preview" else rng.choice(_NOISE_LEVELS)
+    recipe = replace(_add_pipeline(rng, recipe, pipeline) if pipeline else recipe, noise=noise, randomness=randomness)
     states = _draw_states(rng, recipe, rng.sample(ORDINARY, rng.randint(0, 2)))
     # The guides promise to find what the model refers to, and the variables of a script's own loop.
     place = rng.choice(("local", "model")) if client == "loop" else "model"
@@ -246,7 +292,7 @@ def _draw_uneven(rng: random.Random, seed: int) -> Recipe:
     uneven = rng.choice(UNEVEN)
     fault = None
     if uneven != "broken" and rng.random() < 0.6:
-        fault = Fault(rng.choice(("kill", "kill", "stop")), "after-update", 0, rng.randint(6, LATE_STEP - 3), 0)
+        fault = Fault(rng.choice(("kill", "kill", "stop")), "after-update", 0, rng.randint(6, _LAST_STOP), 0)
     return replace(recipe, ranks=2, fault=fault, uneven=uneven, short_rank=rng.randrange(2))
 
 

@@ -12,13 +12,11 @@ import torch
 from benchmarks.no_harm.generated.judge import RunRecord, parse_restarts
 
 
-def read_record(folder: Path, product: Path, exit_code: int | None, *, is_exact: bool) -> RunRecord:
+def read_record(folder: Path, exit_code: int | None, *, is_exact: bool) -> RunRecord:
     """Return the record of the run in a folder. The exit code is None if the launcher did not end in time."""
     log = (folder / "log").read_text(errors="replace")
-    printed = re.findall(r'result: (\{"trials".*?"runtime".*?\})', log)
-    result = json.loads(printed[-1]) if printed else {"trials": [], "runtime": None}
-    if result["runtime"] and not Path(result["runtime"]).resolve().is_relative_to(product.resolve()):
-        raise RuntimeError(f"The ranks in {folder} have imported {result['runtime']} instead of the copy in {product}.")
+    printed = re.findall(r'result: (\{"trials".*?"end": true\})', log)
+    result = json.loads(printed[-1]) if printed else {"trials": []}
     return RunRecord(
         has_succeeded=exit_code == 0,
         has_hung=exit_code is None,

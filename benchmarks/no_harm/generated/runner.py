@@ -2,21 +2,18 @@
 
 from __future__ import annotations
 
-import multiprocessing
-import os
-import resource
+import itertools
 import time
 from collections.abc import Iterator, Sequence
-from concurrent.futures import ProcessPoolExecutor, as_completed
+from concurrent.futures import ThreadPoolExecutor, as_completed
 from dataclasses import dataclass
 from pathlib import Path
 
-from benchmarks.no_harm.generated.judge import ROUNDING, Harm, Restart, find_needless_stop, list_harms
-from benchmarks.no_harm.generated.launchers import launch_disttrain, launch_torchrun, run_script
+from benchmarks.no_harm.generated.judge import ROUNDING, Harm, Restart, RunRecord, find_going_back, list_harms
+from benchmarks.no_harm.generated.launchers import build_disttrain, build_torchrun, run_script
 from benchmarks.no_harm.generated.recipes import Recipe
 
 _NOISY_CONTROLS = 6
-_LIBRARIES = {"trainer": "transformers.trainer", "lightning": "lightning"}
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -24,7 +21,7 @@ class SeedResult:
     """The verdict on one script, and the facts that show whether it has tested anything.
 
     Attributes:
-        needless_stop: What the fault has cost, if that would be too much for a healthy script.
+        going_back: The result of `find_going_back`.
         is_interrupted: Whether the fault has happened.
         is_refused: Whether the job has refused its new size.
         differs_from_undisturbed: Whether only a run with the same fault under torchrun could excuse the result.
@@ -32,72 +29,59 @@ class SeedResult:
 
     recipe: Recipe
     harms: Sequence[Harm]
-    needless_stop: str
+    going_back: str
     restarts: Sequence[Restart]
     has_succeeded: bool
     is_interrupted: bool
     is_refused: bool
     differs_from_undisturbed: bool
-    cpu_seconds: float
 
 
 def run_recipes(
-    recipes: Sequence[Recipe], product: Path, folder: Path, jobs: int, deadline: float = float("inf")
-) -> Iterator[SeedResult]:
-    """Yield each result as it comes. The files of a recipe are in `folder/SEED`.
+    recipes: Sequence[Recipe], folder: Path, jobs: int, deadline: float = float("inf")
+) -> Iterator[list[SeedResult]]:
+    """Yield the results of each script as they come, one for each of its faults. Its files are in `folder/SEED`.
 
     No script is begun after the deadline, which is a time of `time.monotonic`.
     """
-    libraries = sorted({_LIBRARIES[recipe.client] for recipe in recipes if recipe.client in _LIBRARIES})
-    context = multiprocessing.get_context("forkserver")
-    context.set_forkserver_preload(["torch.distributed.run", "torch._dynamo", *libraries])
-    pool = ProcessPoolExecutor(jobs, context, initializer=_set_environment, initargs=(dict(os.environ),))
+    scripts = [list(group) for _, group in itertools.groupby(recipes, lambda recipe: recipe.seed)]
+    pool = ThreadPoolExecutor(jobs)
     try:
-        futures = [pool.submit(_compare, recipe, product, folder / str(recipe.seed), deadline) for recipe in recipes]
-        for future in as_completed(futures):
-            if result := future.result():
-                yield result
+        futures = [pool.submit(_run_faults, each, folder / str(each[0].seed), deadline) for each in scripts]
+        yield from filter(None, (future.result() for future in as_completed(futures)))
     finally:
         pool.shutdown(cancel_futures=True)
 
 
-def _set_environment(variables: dict[str, str]) -> None:
-    """Replace the variables of the fork server, which are those of its first caller and of the libraries."""
-    os.environ.clear()
-    os.environ.update(variables)
-
-
-def _compare(recipe: Recipe, product: Path, folder: Path, deadline: float) -> SeedResult | None:
+def _run_faults(recipes: Sequence[Recipe], folder: Path, deadline: float) -> list[SeedResult]:
     if time.monotonic() > deadline:
-        return None
-    start = _read_cpu_seconds()
+        return []
+    script = recipes[0].remove_faults()
     undisturbed = [
-        run_script(launch_torchrun, recipe.remove_faults(), product, folder / f"undisturbed-{index}")
-        for index in range(_NOISY_CONTROLS if recipe.noise else 1)
+        run_script(build_torchrun, script, folder / f"undisturbed-{index}")
+        for index in range(_NOISY_CONTROLS if script.is_noisy else 1)
     ]
-    if any(run.has_succeeded == (recipe.uneven == "broken") for run in undisturbed):
+    if any(run.has_succeeded == (script.uneven == "broken") for run in undisturbed):
         raise RuntimeError(f"The script in {folder} does not end as planned under torchrun. Correct the generator.")
-    ours = run_script(launch_disttrain, recipe, product, folder / "disttrain")
+    return [_compare(recipe, undisturbed, folder / (recipe.fault.action if recipe.fault else "")) for recipe in recipes]
+
+
+def _compare(recipe: Recipe, undisturbed: Sequence[RunRecord], folder: Path) -> SeedResult:
+    ours = run_script(build_disttrain, recipe, folder / "disttrain")
     rounding = 0 if recipe.is_exact else ROUNDING
     harms = first_harms = list_harms(ours, undisturbed[0], undisturbed, rounding)
     # torchrun would start over with another batch or length, and that is not the training that the user has begun.
     if harms and recipe.has_fault and not recipe.sizing:
-        torchrun = run_script(launch_torchrun, recipe, product, folder / "torchrun")
+        torchrun = run_script(build_torchrun, recipe, folder / "torchrun")
         harms = list_harms(ours, torchrun, undisturbed, rounding)
     events = folder / "disttrain/events"
     return SeedResult(
         recipe=recipe,
         harms=harms,
-        needless_stop=find_needless_stop(ours, recipe.snapshot_steps),
+        going_back=find_going_back(ours, recipe.snapshot_steps),
         restarts=ours.restarts,
         has_succeeded=ours.has_succeeded,
         is_interrupted=(events / "kill-once").exists() or (events / "stop-once").exists(),
         is_refused=(events / "refused").exists(),
         differs_from_undisturbed=bool(first_harms),
-        cpu_seconds=_read_cpu_seconds() - start,
     )
-
-
-def _read_cpu_seconds() -> float:
-    usage = resource.getrusage(resource.RUSAGE_CHILDREN)
-    return usage.ru_utime + usage.ru_stime

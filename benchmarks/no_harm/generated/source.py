@@ -9,6 +9,7 @@ from pathlib import Path
 
 import jinja2
 
+from benchmarks.no_harm.generated.pipelines import PIPELINE_EPOCHS, PIPELINES
 from benchmarks.no_harm.generated.recipes import EPOCH_STEPS, FRAMEWORKS, HABITS, STEPS, Recipe
 from benchmarks.no_harm.generated.states import KINDS
 
@@ -26,6 +27,8 @@ def render_script(recipe: Recipe) -> str:
     return _load_template().render(
         **asdict(recipe) | {"states": recipe.states},
         kinds=KINDS,
+        pieces=PIPELINES.get(recipe.pipeline),
+        pipeline_epochs=PIPELINE_EPOCHS,
         variables=[state for state in recipe.states if "$" in KINDS[state.kind].create],
         readings=[state for state in recipe.states if KINDS[state.kind].read],
         imports=sorted({module for state in recipe.states for module in KINDS[state.kind].imports}),

@@ -136,6 +136,47 @@ VALUES = {
         (1, 5_000_000),
         ("copy",),
     ),
+    "distribution": StateKind(
+        "$ = torch.distributions.Beta(1.0, 2.0)",
+        "$ = torch.distributions.Beta($.concentration1 + AMOUNT, 2.0)",
+        "$.concentration1.item()",
+    ),
+    "scaler": StateKind(
+        "$ = sklearn.preprocessing.StandardScaler().partial_fit([[0.0]])",
+        "$.partial_fit([[step * AMOUNT]])",
+        "float($.mean_[0])",
+        imports=("sklearn.preprocessing",),
+    ),
+    "sparse": StateKind(
+        "$ = scipy.sparse.lil_matrix((32, 32))", "$[step, step] += AMOUNT", "float($.sum())", imports=("scipy.sparse",)
+    ),
+    "image": StateKind(
+        '$ = PIL.Image.new("L", (32, 2))', "$.putpixel((step, 0), AMOUNT)", "sum($.tobytes())", imports=("PIL.Image",)
+    ),
+    "study": StateKind(
+        "$ = optuna.create_study(sampler=optuna.samplers.RandomSampler(0))",
+        "$.tell($.ask(), AMOUNT)",
+        "sum(each.value for each in $.trials)",
+        imports=("optuna",),
+    ),
+    "tokenizer": StateKind(
+        "$ = tokenizers.Tokenizer(tokenizers.models.BPE())",
+        '$.add_tokens([f"word-{step}"])',
+        "$.get_vocab_size()",
+        imports=("tokenizers",),
+    ),
+    "graph": StateKind("$ = networkx.Graph()", "$.add_edge(0, step)", "$.number_of_edges()", imports=("networkx",)),
+    "object-array": StateKind(
+        "$ = numpy.array([{} for _ in range(4)])", "$[step % 4][step] = AMOUNT", "sum(map(len, $))", imports=("numpy",)
+    ),
+    "function": StateKind("$ = lambda: None\n$.calls = 0", "$.calls += AMOUNT", "$.calls"),
+    "thread-local": StateKind(
+        "$ = threading.local()\n$.total = 0", "$.total += AMOUNT", "$.total", (0,), ("threading",)
+    ),
+    "parser": StateKind(
+        "$ = configparser.ConfigParser()", "$.add_section(str(step))", "len($.sections())", imports=("configparser",)
+    ),
+    "hash": StateKind("$ = hashlib.sha256()", "$.update(bytes([step]))", "$.digest()[0] % 50", imports=("hashlib",)),
 }
 CHANGES = {
     "mask": StateKind(

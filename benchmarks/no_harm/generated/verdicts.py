@@ -4,15 +4,17 @@ from __future__ import annotations
 
 import hashlib
 import json
+import subprocess
 from dataclasses import dataclass
 from typing import Any, TypedDict
 
-from benchmarks.no_harm.generated.product import CACHE
 from benchmarks.no_harm.generated.recipes import Recipe
 from benchmarks.no_harm.generated.source import render_script
+from dev.access import REPOSITORY
 
 FIRST_RECORDED_SEED = 10_000
-VERDICTS = CACHE / "verdicts.json"
+VERDICTS = REPOSITORY / "build/no-harm/verdicts.json"
+_ROOTS = ("operator", "trainer_image")
 
 
 class Verdict(TypedDict):
@@ -20,6 +22,19 @@ class Verdict(TypedDict):
 
     labels: list[str]
     restarts: list[str]
+
+
+def name_version() -> str:
+    """Return the short ID of HEAD, with a digest of any uncommitted changes to the product."""
+    name = _run_git("rev-parse", "--short=8", "HEAD")
+    new_files = _run_git("ls-files", "--others", "--exclude-standard", *_ROOTS).splitlines()
+    changes = _run_git("diff", "HEAD", "--", *_ROOTS).encode()
+    changes += b"".join((REPOSITORY / file).read_bytes() for file in new_files)
+    return f"{name}+{hashlib.sha256(changes).hexdigest()[:6]}" if changes else name
+
+
+def _run_git(*arguments: str) -> str:
+    return subprocess.check_output(["git", *arguments], cwd=REPOSITORY, text=True).strip()
 
 
 def name_script(recipe: Recipe) -> str:

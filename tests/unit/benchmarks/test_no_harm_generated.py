@@ -3,9 +3,18 @@ from dataclasses import replace
 import pytest
 
 from benchmarks.no_harm.generated import verdicts
-from benchmarks.no_harm.generated.compatibility import judge_kill
-from benchmarks.no_harm.generated.judge import Restart, RunRecord, find_needless_stop, list_harms, parse_restarts
-from benchmarks.no_harm.generated.recipes import HABITS, SIZINGS, UNEVEN, draw_healthy_recipe, draw_recipe
+from benchmarks.no_harm.generated.compatibility import judge_report
+from benchmarks.no_harm.generated.judge import Restart, RunRecord, find_going_back, list_harms, parse_restarts
+from benchmarks.no_harm.generated.pipelines import HEALTHY_PIPELINES, PIPELINES
+from benchmarks.no_harm.generated.recipes import (
+    HABITS,
+    HEALTHY_ACTIONS,
+    RANDOMNESS,
+    SIZINGS,
+    UNEVEN,
+    draw_healthy_recipe,
+    draw_recipe,
+)
 from benchmarks.no_harm.generated.source import render_script
 from benchmarks.no_harm.generated.states import KINDS, PLACES
 
@@ -85,8 +94,6 @@ def test_restarts_are_read_from_the_output_of_rank_zero():
     log = "".join(f"[rank] trace: {line}\n" for line in [*lines, "start 0", "step 0 0 1"])
     restarts = parse_restarts(log)
     assert [restart.describe() for restart in restarts] == ["1:14->1:12", "1:14->0:0"]
-    assert [restart.is_from_start for restart in restarts] == [False, True]
-    assert not Restart((0, 24), (1, 0)).is_from_start
 
 
 @pytest.mark.parametrize(
@@ -95,24 +102,32 @@ def test_restarts_are_read_from_the_output_of_rank_zero():
 )
 def test_healthy_job_continues_from_a_recent_snapshot(continued, is_needless):
     ours = replace(GOOD, restarts=[Restart((1, 14), moment) for moment in continued])
-    assert bool(find_needless_stop(ours, snapshot_steps=3)) == is_needless
-    assert find_needless_stop(replace(ours, has_succeeded=False), snapshot_steps=3)
+    assert bool(find_going_back(ours, snapshot_steps=3)) == is_needless
 
 
 @pytest.mark.parametrize(
     ("change", "is_needless"),
-    [({}, False), ({"verdict": "Failed"}, True), ({"method": "Checkpoint"}, True), ({"lostSteps": 5}, True)],
+    [
+        ({}, False),
+        ({"verdict": "Failed"}, True),
+        ({"method": "Checkpoint"}, True),
+        ({"lostSteps": 5}, True),
+        ({"fault": "sigterm"}, True),
+        ({"fault": "sigterm", "method": "Checkpoint", "lostSteps": 0}, False),
+        ({"recoveryExact": "False"}, True),
+    ],
 )
 def test_recipe_continues_from_its_snapshot(change, is_needless):
-    row = {"afterStep": 10, "lostSteps": 3, "method": "Memory", "verdict": "Identical", "detail": "a cause"}
-    assert bool(judge_kill(row | change).detail) == is_needless
+    row = {"fault": "kill-rank-0", "afterStep": 10, "lostSteps": 3, "method": "Memory", "verdict": "Identical"}
+    report = {"faults": [row | {"detail": "a cause"} | change], "recoveryExact": "True", "recoveryMessage": "a loss"}
+    assert bool(judge_report(report | change).detail) == is_needless
 
 
 def test_recipes_cover_everything_and_compile():
     seen = set()
     for seed in range(1000):
         recipe = draw_recipe(seed)
-        traits = {*recipe.habits.items(), recipe.uneven, (recipe.client, recipe.sizing)}
+        traits = {*recipe.habits.items(), recipe.uneven, (recipe.client, recipe.sizing), recipe.pipeline}
         traits |= {trait for state in recipe.states for trait in (state.kind, state.place)}
         if traits - seen:
             assert recipe == draw_recipe(seed)
@@ -120,14 +135,19 @@ def test_recipes_cover_everything_and_compile():
         seen |= traits
     for table in (HABITS, SIZINGS):
         assert seen >= {(name, variant) for name, variants in table.items() for variant in variants}
-    assert seen >= {*KINDS, *PLACES, *UNEVEN}
+    assert seen >= {*KINDS, *PLACES, *UNEVEN, *PIPELINES}
 
 
-def test_healthy_script_cannot_start_over_unnoticed():
-    for recipe in map(draw_healthy_recipe, range(100)):
-        assert recipe.noise and recipe.client != "plain" and recipe.fault.action == "kill"
-        restart = Restart((recipe.fault.trial, recipe.fault.step - 1), (recipe.fault.trial, 0))
-        assert find_needless_stop(replace(GOOD, restarts=[restart]), recipe.snapshot_steps)
+def test_healthy_scripts_have_all_kinds_and_cannot_start_over_unnoticed():
+    seen = set()
+    for seed in range(100):
+        killed, stopped = recipes = [draw_healthy_recipe(seed, action) for action in HEALTHY_ACTIONS]
+        assert killed.client != "plain" and killed.remove_faults() == stopped.remove_faults()
+        seen |= {killed.pipeline, killed.randomness}
+        for recipe in recipes:
+            restart = Restart((recipe.fault.trial, recipe.fault.step - 1), (recipe.fault.trial, 0))
+            assert find_going_back(replace(GOOD, restarts=[restart]), recipe.snapshot_steps)
+    assert seen >= {*HEALTHY_PIPELINES, *RANDOMNESS}
 
 
 def test_verdicts_accumulate_for_each_version(tmp_path, monkeypatch):
