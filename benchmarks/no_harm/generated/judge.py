@@ -118,12 +118,12 @@ def find_going_back(ours: RunRecord, snapshot_steps: int) -> str:
     """Return how a job has continued from something older than its last snapshot, or an empty string.
 
     A long job could not do that, and would fail instead. The newest snapshot may not have been complete at a kill, so
-    the job may continue from its predecessor.
+    the job may continue from its predecessor. It may also repeat the same steps once more, to measure its noise.
     """
-    trial, step = 0, 0
-    for restart in ours.restarts:
-        trial, step = max((trial, step), restart.reached)
-        if restart.continued < (trial, step - 2 * snapshot_steps):
+    for index, restart in enumerate(ours.restarts):
+        trial, step = restart.reached
+        is_repetition = index and restart.continued == ours.restarts[index - 1].continued
+        if restart.continued < (trial, step - 2 * snapshot_steps) and not is_repetition:
             return f"the job went back from step {step} to step {restart.continued[1]} of call {restart.continued[0]}"
     return ""
 

@@ -103,6 +103,8 @@ def test_restarts_are_read_from_the_output_of_rank_zero():
 def test_healthy_job_continues_from_a_recent_snapshot(continued, is_needless):
     ours = replace(GOOD, restarts=[Restart((1, 14), moment) for moment in continued])
     assert bool(find_going_back(ours, snapshot_steps=3)) == is_needless
+    repeated = replace(ours, restarts=[*ours.restarts, Restart((1, 22), continued[-1])])
+    assert bool(find_going_back(repeated, snapshot_steps=3)) == is_needless
 
 
 @pytest.mark.parametrize(

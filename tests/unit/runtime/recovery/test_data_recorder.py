@@ -206,6 +206,34 @@ def test_assignments_survive_two_recoveries(kind: str, assigned_after: int, step
         record = later[3]
 
 
+REPEATED_ASSIGNMENTS = {
+    "list": lambda loader, step: setattr(loader.dataset, "transforms", [Shift(step)]),
+    "item": lambda loader, step: loader.dataset.transforms.__setitem__(0, Shift(step)),
+    "tensor": lambda loader, step: setattr(loader.dataset, "columns", (None, torch.full((24,), step))),
+}
+
+
+@pytest.mark.parametrize("kind", REPEATED_ASSIGNMENTS)
+@pytest.mark.parametrize("steps", [1, 2, 4])
+def test_latest_of_several_assignments_is_restored(monkeypatch: Any, kind: str, steps: int) -> None:
+    """A new value often gets the address of an earlier one."""
+    monkeypatch.setattr(training_start, "has_stepped", True)
+    rank = Rank(Transformed())
+    rank.train(1)
+    REPEATED_ASSIGNMENTS[kind](rank.loader, 50)
+    rank.recorder.start_epoch(rank.loader)
+    iterator = iter(rank.loader)
+    for step in range(steps):
+        with rank.recorder.record_load(iterator) as recorded:
+            next(recorded)
+        REPEATED_ASSIGNMENTS[kind](rank.loader, step)
+
+    rest = (other := Rank(Transformed())).resume(rank.recorder.capture())
+
+    torch.testing.assert_close(rest, list(iterator))
+    other.checks.add_not_restored.assert_not_called()
+
+
 @pytest.mark.parametrize("is_training", [True, False])
 @pytest.mark.parametrize(("name", "value"), [("is_negated", True), ("scale", 3)])
 def test_new_loader_knows_what_training_has_assigned_to_its_dataset(monkeypatch, is_training, name, value):

@@ -19,7 +19,7 @@ import weakref
 from collections.abc import Collection, Iterator, MutableMapping
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
-from itertools import islice
+from itertools import count, islice
 from typing import Any, NamedTuple
 
 import torch
@@ -101,17 +101,8 @@ class _Owner:
 
 _last_seen: MutableMapping[Any, _Owner] = WeakIdKeyDictionary()
 """The history of each object, for a script that creates a new loader over the same dataset in each epoch."""
-
-
-def is_watched(value: object) -> bool:
-    """Return whether a recorder has found an object in its loader."""
-    return value in _last_seen
-
-
-def is_changed_by_loading(value: object, name: str) -> bool:
-    """Return whether a member of an object is known to be a cache or a position."""
-    owner = _last_seen.get(value) if is_watched(value) else None
-    return owner is not None and (owner.is_cache or name in owner.counters)
+_serials: dict[int, int] = {}
+_next_serial = count()
 
 
 class Assignments:
@@ -188,6 +179,11 @@ class Assignments:
             owner.earlier |= {name: flag or owner.earlier.get(name, False) for name, flag in owner.recent.items()}
             owner.recent = {}
         self._at_start = self._read(is_recent=False)
+
+    @property
+    def has_recent(self) -> bool:
+        """Whether the last `capture` has found an assignment of this epoch."""
+        return bool(self._latest)
 
     def capture(self, loader: object) -> list[Any]:
         """Return values for `encode_state` and `load`. Without a loader, they are the last known ones."""
@@ -305,19 +301,34 @@ def _list_sample(value: Any, depth: int) -> Iterator[object]:
             yield from _list_sample(item, depth + 1)
 
 
-def _identify(value: Any) -> tuple[int, object]:
+def _identify(value: Any, depth: int = 0) -> tuple[int, object]:
     """Return what changes when a member is replaced, and what does when it is changed in place. Neither holds it."""
-    kind = classify_type(type(value))
     if type(value) in (bool, int, float, str):
         return hash(value if value == value else None), None  # The hash of NaN depends on the object.
-    if kind is Kind.TENSOR:
-        return id(value), value.is_inference() or get_version(value)
-    if kind is Kind.ARRAY and value.nbytes <= _MAX_BYTES and not value.dtype.hasobject:
+    kind = classify_type(type(value))
+    if kind in (Kind.CONTAINER, Kind.TUPLE):
+        is_read = not depth and _is_short(value, _MAX_WATCHED_NUMBERS)
+        items = tuple(islice(list_values(value), None if is_read else _MAX_SAMPLED_ITEMS * (depth < 2)))
+        if not set(map(type, items)) <= {*_NUMBERS}:
+            items = tuple(_identify(item, depth + 1) for item in items)
+        return id(value), (len(value), hash(items))
+    identity = _get_serial(value)
+    if kind is Kind.TENSOR and not depth:
+        return identity, value.is_inference() or get_version(value)
+    if kind is Kind.ARRAY and not depth and value.nbytes <= _MAX_BYTES and not value.dtype.hasobject:
         is_buffer = value.flags.c_contiguous and value.dtype.kind in "biuf"
-        return id(value), xxhash.xxh3_64_intdigest(value if is_buffer else value.tobytes())
-    if kind is Kind.CONTAINER and _is_short(value, _MAX_WATCHED_NUMBERS):
-        return id(value), hash(tuple(map(id, list_values(value))))
-    return id(value), kind is Kind.CONTAINER and len(value)
+        return identity, xxhash.xxh3_64_intdigest(value if is_buffer else value.tobytes())
+    return identity, None
+
+
+def _get_serial(value: Any) -> int:
+    """Return a number for an object. Its `id` would not do, because a later value often gets the same address."""
+    if not type(value).__weakrefoffset__ or issubclass(type(value), nn.Parameter):  # torch could no longer swap it.
+        return id(value)
+    if id(value) not in _serials:
+        weakref.finalize(value, _serials.pop, id(value), None)
+        _serials[id(value)] = next(_next_serial)
+    return _serials[id(value)]
 
 
 def _is_short(container: Any, max_numbers: int) -> bool:

@@ -115,6 +115,12 @@ class LoaderAttributes:
         ]
         self._orders = {path: list(slot.read()) for path, slot in self._slots.items() if _is_plain_list(slot.read())}
 
+    def follow_replacements(self, loader: object) -> None:
+        """Search again within an epoch, because training may have replaced an object, such as a transform."""
+        orders = self._orders
+        self.find(loader)
+        self._orders |= {path: orders[path] for path in orders.keys() & self._orders.keys()}
+
     def release(self) -> None:
         """Drop the references to the loader's objects until the next `find`."""
         self._slots, self._constant, self._orders = {}, [], {}

@@ -368,7 +368,10 @@ class DataRecorder:
 
     def capture(self) -> bytes:
         """Return the record, for `load` in any process. It holds no pickle."""
+        assigned = self._assignments.capture(self._loader if self._is_live else None)
         if self._is_live:
+            if self._assignments.has_recent and self._loader is not None:
+                self._attributes.follow_replacements(self._loader)
             self._values = self._attributes.capture()
             self._start.values = self._attributes.get_epoch_start()
         parts: dict[bytes, int] = {}
@@ -382,7 +385,7 @@ class DataRecorder:
         )
         first = self.first_repeated
         states = {index: state for index, state in self._states.encoded.items() if index <= first}
-        others = {"states": states, "assigned": self._assignments.capture(self._loader if self._is_live else None)}
+        others = {"states": states, "assigned": assigned}
         passes = encode_state(lambda: {"passes": [each.capture(first) for each in self._passes], **others})
         return join_parts(encode_record(header), passes, *parts)
 
