@@ -223,7 +223,7 @@ class ObjectGraph:
             is_own = cls is types.FunctionType and is_script_module(value.__globals__.get("__name__"))
             return Scope(name, vars(value)) if is_own else None
         if path in self.by_kind[Kind.CONTAINER]:  # A dict may serve as its own `__dict__`.
-            is_own = is_script_module(cls.__module__) and cls.__dictoffset__ and vars(value) is not value
+            is_own = is_script_module(cls.__module__) and cls.__dictoffset__ != 0 and vars(value) is not value
             return Scope(name, vars(value)) if is_own else None
         if issubclass(cls, threading.local) and id(value) not in self.excluded_ids:  # This thread runs the training.
             return Scope(name, vars(value), is_script=path not in self.library_paths)
