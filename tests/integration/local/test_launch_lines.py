@@ -93,10 +93,11 @@ RANK = "torchrun --no-python bash -c"
 
 
 def test_rank_restarts_in_its_launcher_and_lost_pod_restarts_line(tmp_path: Path) -> None:
-    second = "echo RESULT second $DISTTRAIN_INCARNATION $RANK $$; until [ -e end ]; do sleep 0.05; done"
+    """The first launcher must also return only after the ranks of all pods."""
+    second = "test -e done-0 && test -e done-1 || exit 1\n"
+    second += "echo RESULT second $DISTTRAIN_INCARNATION $RANK $$; until [ -e end ]; do sleep 0.05; done"
     (tmp_path / "second.sh").write_text(second)
-    # The first launcher returns only after the ranks of all pods.
-    first = f"{RANK} 'sleep $RANK; echo RESULT first; touch done-$RANK' && test -e done-0 && test -e done-1"
+    first = f"{RANK} 'sleep $RANK; echo RESULT first; touch done-$RANK'"
     with LocalRun(tmp_path, shell(f"{first} && torchrun --no-python sh second.sh"), workers=2, snapshot_steps=1) as run:
         run.wait_for_log("second 1 0")
         (pid,) = run.wait_for_log(r"second 1 1 (\d+)").groups()
