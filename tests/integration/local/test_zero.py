@@ -51,6 +51,7 @@ def wait_for_pause(run: LocalRun, step: int) -> Path:
             id="trainer-old",
             marks=pytest.mark.release,
         ),
+        pytest.param("sharded_trainer.py zero3 --steps=42 --bf16 --lora=base", "deepspeed", id="trainer-lora"),
         pytest.param("zero_epochs.py epochs --precision=bf16 --large", "deepspeed", id="epochs-3"),
         pytest.param(
             "zero_epochs.py repeating --stage=2 --precision=fp16",
