@@ -234,9 +234,6 @@ class Job:
     def warning(self, kind: str) -> Wire:
         return next((w for w in self.status.get("warnings", []) if w["type"] == kind), {})
 
-    def wait_warning(self, kind: str) -> Wire:
-        return self.cluster.until(f"{self.name}: the warning {kind}", lambda: self.warning(kind), WAIT_SECONDS)
-
     def wait(self, kind: str, status: str = "True", timeout: float = WAIT_SECONDS) -> Wire:
         def check() -> Wire | None:
             current, failed = self.condition(kind), self.condition("Failed")
