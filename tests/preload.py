@@ -10,6 +10,7 @@ sys.path.insert(0, str(Path(__file__).parent))
 gc.disable()
 
 from disttrain_contract.strategy import METHODS, PLANS  # noqa: E402
+from disttrain_runtime import instrumentation  # noqa: E402
 
 MODULES = [
     "disttrain_runtime.worker",
@@ -17,12 +18,15 @@ MODULES = [
     "disttrain_runtime.task.strategies.privacy.dp_sgd",
     "disttrain_runtime.task.strategies.privacy.dp_fedavg",
     "torch._dynamo",
+    *instrumentation.list_modules(lambda trigger: trigger == "torch"),
+    "disttrain_runtime.integrations.loops.attach",
     "attrs",  # jsonargparse imports it on first use
     "safetensors.torch",
     # A rank imports the test module that defines its function, and therefore these.
     "pytest",
     "hypothesis.strategies",
     "support.harness.gloo_group",
+    "support.harness.script_job",
     "support.tasks.basic",
     "support.tasks.local_sgd",
     "support.tasks.parallel",
@@ -30,6 +34,9 @@ MODULES = [
 ]
 for name in MODULES:
     importlib.import_module(name)
+
+# The runtime takes the imported helpers of the tests for the user's code, and each rank would parse them again.
+importlib.import_module("disttrain_runtime.recovery.lineage").describe_user_code()
 
 # Otherwise each rank's garbage collector would traverse, and thereby copy, all of these objects.
 gc.freeze()

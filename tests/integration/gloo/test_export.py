@@ -20,7 +20,7 @@ from support.harness.gloo_ranks import Ranks
 from support.scenarios.reference import assert_matches_reference
 from support.tasks.hub_models import make_task
 
-pytestmark = pytest.mark.torch
+pytestmark = [pytest.mark.torch, pytest.mark.usefixtures("preloaded_transformers")]
 
 SHARD, TENSOR, PIPELINE = {"shard": "full"}, {"tensor": 2}, {"stages": 2, "microbatches": 2}
 CASES = {"lora-shard": SHARD, "lora-replicas": {}, "llama-pipeline": PIPELINE, "gpt2-tensor": TENSOR}

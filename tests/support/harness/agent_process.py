@@ -17,6 +17,7 @@ import pytest
 from disttrain_contract.agent_protocol import Assignment, Membership, Report
 from disttrain_contract.env import RunConfig, WorkerEnv
 from disttrain_contract.truncation import decode_report
+from support.harness.warm_python import WarmProcess, start_python
 
 ROOT = Path(__file__).resolve().parents[3]
 TIMEOUT_SECONDS = 60.0
@@ -118,7 +119,7 @@ class AgentProcess:
         )
         self.write_token("token-of-a")
         self.termination_log.touch()
-        self._process: subprocess.Popen[bytes] | None = None
+        self._process: WarmProcess | subprocess.Popen[bytes] | None = None
 
     def write_token(self, text: str) -> None:
         """Write the service account token, as the kubelet does."""
@@ -140,17 +141,28 @@ class AgentProcess:
             wrap: A prefix for the command line.
             before: Python code to run in the agent's process first.
         """
-        path = ":".join(map(str, (ROOT / "trainer_image", ROOT, ROOT / "tests")))
-        set_port = f"from disttrain_contract import topology; topology.MASTER_PORT_BASE = {PORT - 1}\n"
-        environment = dict(os.environ) | {"PYTHONPATH": path, "FOLDER": str(self.folder)}
+        argv, env = self._build_command(early, before), self._build_environment()
         with self.out.open("wb") as out:
             self._process = subprocess.Popen(
-                [*wrap, sys.executable, "-c", set_port + before + DRIVER, str(self.folder), early],
-                env=environment | self.worker.to_env(),
-                stdin=subprocess.DEVNULL,
-                stdout=out if stdout is None else stdout,
+                [*wrap, *argv], env=env, stdin=subprocess.DEVNULL, stdout=out if stdout is None else stdout
             )
         return self
+
+    def start_warm(self) -> AgentProcess:
+        """Start the agent so that its fork server shares the imports of torch and a framework with other agents."""
+        argv, env = self._build_command("()", ""), self._build_environment()
+        scripts = map(Path, self.worker.run.command)
+        with self.out.open("w") as out:
+            self._process = start_python(argv, env=env, cwd=Path.cwd(), stdout=out, stderr=sys.stderr, scripts=scripts)
+        return self
+
+    def _build_command(self, early: str, before: str) -> list[str]:
+        set_port = f"from disttrain_contract import topology; topology.MASTER_PORT_BASE = {PORT - 1}\n"
+        return [sys.executable, "-c", set_port + before + DRIVER, str(self.folder), early]
+
+    def _build_environment(self) -> dict[str, str]:
+        path = ":".join(map(str, (ROOT / "trainer_image", ROOT, ROOT / "tests")))
+        return dict(os.environ) | {"PYTHONPATH": path, "FOLDER": str(self.folder)} | self.worker.to_env()
 
     @property
     def pid(self) -> int:

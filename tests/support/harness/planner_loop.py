@@ -59,6 +59,11 @@ class PlannerLoop:
         for agent in self.agents:
             agent.start(before=before)
 
+    def start_warm(self) -> None:
+        """Start the agents with shared imports."""
+        for agent in self.agents:
+            agent.start_warm()
+
     def close(self) -> None:
         for agent in self.agents:
             agent.cleanup()
@@ -83,7 +88,7 @@ class PlannerLoop:
         """Change the number of workers, and return what the new group has restored, once it has made a step."""
         self.job = replace(self.job, spec=replace(self.job.spec, workers=workers, min_workers=1))
         while len(self.agents) < workers:
-            self._add_pod().start()
+            self._add_pod().start_warm()
         await self.run_until(lambda s: len(s.members) == workers)
 
         def find_restore() -> Restore | None:

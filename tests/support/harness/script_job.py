@@ -21,7 +21,7 @@ import time
 import uuid
 import weakref
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import ExitStack, closing, suppress
+from contextlib import AbstractContextManager, ExitStack, closing, suppress
 from dataclasses import replace
 from functools import cache
 from multiprocessing import forkserver
@@ -220,9 +220,7 @@ class ScriptJob:
             stack.callback(rows.drain, DEADLINE)
             pod = dict(rows.environment)
             if self._framework:
-                # multiprocessing has no public way to choose between fork servers.
-                connect = _start_fork_server(self._framework).connect_to_new_process
-                stack.enter_context(mock.patch.object(forkserver, "connect_to_new_process", connect))
+                stack.enter_context(fork_with_framework(self._framework))
                 pod["PYTHONPATH"] = _build_search_path(self._framework)
             ranks = self._running = [
                 stack.enter_context(closing(_Rank(spec.argv, {**spec.environment, **pod, **memory}, self._log)))
@@ -299,6 +297,12 @@ class ScriptJob:
 def run_plain(folder: Path, command: Sequence[str | Path], **options: Any) -> ScriptJob:
     """Run a script in `folder/plain` without any part of the runtime attached, as torchrun would."""
     return ScriptJob(folder / "plain", command, instrumentation="None", **options).run()
+
+
+def fork_with_framework(framework: str) -> AbstractContextManager[object]:
+    """Return a context in which the processes of `MP_CONTEXT` start with a key of `FRAMEWORK_IMPORTS` imported."""
+    # multiprocessing has no public way to choose between fork servers.
+    return mock.patch.object(forkserver, "connect_to_new_process", _start_fork_server(framework).connect_to_new_process)
 
 
 def _build_search_path(framework: str) -> str:

@@ -88,6 +88,8 @@ def _name_program(argv: Sequence[str]) -> str | None:
     match argv[1:]:
         case ["-m", module, *_]:
             return module
+        case ["-c", code, *_] if f"{_AGENT}.entry" in code:  # This is the driver of `AgentProcess`.
+            return _AGENT
         case ["-I", "-S", script, *_] if script.endswith("/local/shim.py"):
             return _SHIM
         case ["-u", script, *_] | [script, *_] if script.endswith(".py"):
@@ -192,8 +194,12 @@ def _run_program(argv: list[str], program: str | None, spares: _Spares) -> NoRet
         else:
             if program in _CHILDREN:
                 spares.serve_popen()
-            sys.path[0], sys.argv = str(Path.cwd()), argv[2:]
-            runpy._run_module_as_main(program)
+            if argv[1] == "-c":
+                sys.path[0], sys.argv = "", ["-c", *argv[3:]]
+                exec(argv[2], vars(sys.modules["__main__"]))
+            else:
+                sys.path[0], sys.argv = str(Path.cwd()), argv[2:]
+                runpy._run_module_as_main(program)
     except SystemExit as error:
         code = error.code
     except BaseException:

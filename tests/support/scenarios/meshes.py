@@ -141,14 +141,14 @@ def collect_weights(trainer: RankTrainer) -> dict[str, Any] | None:
 
 def train_case(join_group: JoinGroup, case: MeshCase) -> dict[str, Any] | None:
     """Train a case deterministically, and return the full model on rank 0."""
-    # A round of the asynchronous ring then completes only when it is awaited.
-    WeightedSum.is_done = lambda self: False  # type: ignore[method-assign]
     trainer = start_case(join_group, case)
     if case.config.precision == "fp16":
         # At the default scale, the first step would overflow or not depending on the microbatch size.
         precision = trainer.strategy.precision
         precision.load_state_dict({SCALER_KEY: {**precision.state_dict()[SCALER_KEY], "scale": 2.0**10}})
-    return collect_weights(trainer.train(range(case.steps)))
+    # A round of the asynchronous ring then completes only when it is awaited.
+    with patch.object(WeightedSum, "is_done", lambda self: False):
+        return collect_weights(trainer.train(range(case.steps)))
 
 
 def train_with_evaluations(join_group: JoinGroup, case: MeshCase) -> dict[str, Any] | None:

@@ -22,8 +22,13 @@ VOLUME_TASK = RunConfig(
 """A job that saves often, for tests in which the volume fails."""
 
 
+_undisturbed: dict[str, dict[str, str]] = {}
+
+
 def run_undisturbed(folder: Path, config: RunConfig = TASK) -> dict[str, str]:
-    """Return the digests of the final checkpoint of an undisturbed run."""
-    with Ranks(folder / "undisturbed-logs", config, WORLD, job_dir=folder / "undisturbed") as ranks:
-        assert ranks.wait_for_exit() == [0] * WORLD, ranks.output(0)
-    return checkpoint_digests(folder / "undisturbed", STEPS)
+    """Return the digests of the final checkpoint of an undisturbed run, which the tests of a process share."""
+    if (key := repr(config)) not in _undisturbed:
+        with Ranks(folder / "undisturbed-logs", config, WORLD, job_dir=folder / "undisturbed") as ranks:
+            assert ranks.wait_for_exit() == [0] * WORLD, ranks.output(0)
+        _undisturbed[key] = checkpoint_digests(folder / "undisturbed", STEPS)
+    return _undisturbed[key]

@@ -16,9 +16,8 @@ def count_restarts():
 
 
 def reach(point):
-    faults = os.environ.get("FAULTS", "").split()
-    time.sleep(0.1 if faults else 0)  # Checkpoints are committed in the background.
-    ranks, _, planned = "".join(faults[count_restarts() :][:1]).partition("@")
+    ranks, _, planned = "".join(os.environ.get("FAULTS", "").split()[count_restarts() :][:1]).partition("@")
+    time.sleep(0.1 if planned else 0)  # Checkpoints are committed in the background before the fault.
     if planned != str(point):
         return
     if ranks == "pod":

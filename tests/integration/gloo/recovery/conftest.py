@@ -32,7 +32,7 @@ def start(tmp_path: Path) -> Iterator[StartAgent]:
         folder.mkdir()
         agent = AgentProcess(folder, run, url, ca, volume=tmp_path / "volume")
         agent.write_token(f"token-of-{worker}")
-        agents.append(agent.configure(worker_index=ord(worker) - ord("a")).start())
+        agents.append(agent.configure(worker_index=ord(worker) - ord("a")).start_warm())
         return agents[-1]
 
     yield start_agent

@@ -91,7 +91,7 @@ class LocalJob:
         url, ca = f"wss://localhost:{self._rig.port}", self._rig.certificates.ca
         agent = AgentProcess(self._folder / name, self._run, url, ca, volume=self._folder / "volume")
         agent.write_token(f"token-of-{name}")
-        self.agents[name] = agent.configure(worker_index=index, workers=2).start()
+        self.agents[name] = agent.configure(worker_index=index, workers=2).start_warm()
         self._pods[name] = make_pod(index, uid=pod(name).uid, incarnation=incarnation, ip="127.0.0.1")
 
     def _observe(self, name: str) -> Pod:
@@ -135,6 +135,7 @@ async def test_trainer_runs_until_replacement_has_imported(
 ) -> None:
     expected = reference_digests("hf_trainer.py", "--steps=120")
     monkeypatch.setenv("STEP_SECONDS", "0.4")
+    monkeypatch.setenv("FAST_FILE", str(tmp_path / "fast"))
     command = (sys.executable, *with_fault("none", 0, 0, "hf_trainer.py", "--steps=120")[1:])
     # Without frequent snapshots, the evicted worker would train for only 20 s, which a slow import outlasts.
     run = RunConfig(command=command, processes_per_worker=1, grace_seconds=120, snapshot_every_steps=10)
@@ -147,6 +148,7 @@ async def test_trainer_runs_until_replacement_has_imported(
         await job.reconcile_until(
             lambda: job.job.status.last_recovery and job.job.status.last_recovery.recover_seconds is not None, "a step"
         )
+        (tmp_path / "fast").touch()
         status = job.job.status
         assert (status.members, status.incarnation, status.attempts) == ((2, 1), 2, 0)
         assert (status.last_recovery.source, status.last_recovery.lost_steps) == ("memory", 0)

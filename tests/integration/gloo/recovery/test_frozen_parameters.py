@@ -117,6 +117,7 @@ def test_restart_from_memory_refuses_changed_frozen_parameters(tmp_path: Path) -
 
 
 @pytest.mark.parametrize("shard", [None, "full"])
+@pytest.mark.usefixtures("preloaded_transformers")
 def test_lora_job_writes_base_model_once(tmp_path: Path, shard: str | None) -> None:
     pytest.importorskip("peft")
     config = replace(

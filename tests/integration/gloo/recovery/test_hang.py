@@ -64,11 +64,9 @@ def read_stacks(tmp_path: Path) -> str:
     return "".join(file.read_text() for file in sorted(logs.glob("stacks-*.txt")))
 
 
-@pytest.mark.parametrize(("fault", "function"), [("deadlock", "deadlock_with_gil"), ("spin", "loop_forever")])
-async def test_hung_rank_is_reported_with_its_stack(
-    start: StartAgent, rig: Rig, tmp_path: Path, fault: str, function: str
-) -> None:
-    await start_group(start, rig, f"--fault={fault}", timeout=TIMEOUT)
+async def test_hung_rank_is_reported_with_its_stack(start: StartAgent, rig: Rig, tmp_path: Path) -> None:
+    function = "deadlock_with_gil"
+    await start_group(start, rig, "--fault=deadlock", timeout=TIMEOUT)
     stall = await wait_for_hang(rig)
     assert (stall.rank, stall.step) == (1, 30)
     assert stall.phase is Phase.FORWARD

@@ -119,7 +119,7 @@ async def test_agent_refuses_a_changed_digest_and_leaves_the_logs(job_dir: Path,
     first = assignment(1, processes=2)
     first = replace(first, membership=replace(first.membership, image_digest="sha256:bbbb"))
     try:
-        agent.configure(job="job").start()
+        agent.configure(job="job").start_warm()
         await until(lambda: rig.hub.assign(UID, first), "the agent")
         await until(lambda: "are from a different run" in agent.output, "the refusal", seconds=90)
         rig.hub.assign(UID, replace(first, stop="the job has finished"))

@@ -39,7 +39,7 @@ CLASSES = {"SIGKILL": "Signal", "SIGSTOP": "Hang"}
 )
 async def test_signaled_rank_is_recovered(rig: Rig, tmp_path: Path, strategy: str, fault: str) -> None:
     with closing(PlannerLoop(rig, tmp_path, RUNS[strategy])) as loop:
-        loop.start()
+        loop.start_warm()
         status = await loop.signal_rank(1, signal.Signals[fault], after_step=AT_STEP)
     assert status.recoveries == 1 and status.last_recovery is not None
     assert status.last_recovery.rank == 1
@@ -51,7 +51,7 @@ async def test_signaled_rank_is_recovered(rig: Rig, tmp_path: Path, strategy: st
 async def test_resize_without_volume_loses_no_step(rig: Rig, tmp_path: Path, strategy: str) -> None:
     run = replace(RUNS[strategy], processes_per_worker=1, elastic=True)
     with closing(PlannerLoop(rig, tmp_path, run, workers=2, has_volume=False)) as loop:
-        loop.start()
+        loop.start_warm()
         await loop.run_until(lambda s: s.progress)
         for size in (1, 2):
             step = (await loop.run_until(lambda s: s.progress)).progress.step
@@ -63,7 +63,7 @@ async def test_resize_without_volume_loses_no_step(rig: Rig, tmp_path: Path, str
 async def test_partition_of_sharded_job_is_detected(rig: Rig, tmp_path: Path) -> None:
     run = replace(RUNS["shard"], processes_per_worker=1)
     with closing(PlannerLoop(rig, tmp_path, run, workers=2)) as loop:
-        loop.start()
+        loop.start_warm()
         await loop.run_until(lambda s: s.progress and s.progress.step >= AT_STEP)
         agent = loop.agents[1].pid
         for pid in (agent, *(found.pid for found in find_ranks(agent))):  # Their connections stay open.

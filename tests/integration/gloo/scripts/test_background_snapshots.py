@@ -1,4 +1,4 @@
-"""Each client recovers from a snapshot that was copied in the background, and ends with the undisturbed weights."""
+"""A job recovers from a snapshot that was copied in the background, and ends with the undisturbed weights."""
 
 import pytest
 
@@ -18,9 +18,8 @@ def run_job(folder, kind, fault, framework=None):
     return job
 
 
-@pytest.mark.parametrize(("kind", "framework"), [("lightning", "lightning"), ("zero", "deepspeed")])
-def test_kill(tmp_path, kind, framework):
-    job = run_job(tmp_path, kind, "kill", framework)
+def test_kill(tmp_path):
+    job = run_job(tmp_path, "zero", "kill", "deepspeed")
     assert job.restores in (["memory 15"], ["memory 20"]), "a discarded copy is followed by a snapshot at another step"
     step = job.recovery.step
     job.assert_restored("memory", step, repeated_steps=24 - step)

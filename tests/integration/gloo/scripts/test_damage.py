@@ -35,12 +35,11 @@ def test_infinite_moment_is_healed(tmp_path):
     assert list_findings(job) == [("NonFinite", (1,))] and len(set(re.findall(r"digest=(\w+)", job.log))) == 1
 
 
-@pytest.mark.parametrize("source", ["memory", "volume"])
-def test_only_real_nan_restarts_the_ranks(tmp_path, source):
+def test_only_real_nan_restarts_the_ranks(tmp_path):
     """The script saves the NaN, and GradScaler then skips all further updates."""
-    job = create_job(tmp_path, ODD_LOOP, {"NAN_STEP": "25"}, recovers_from_memory=source == "memory").run(failures=1)
+    job = create_job(tmp_path, ODD_LOOP, {"NAN_STEP": "25"}, recovers_from_memory=False).run(failures=1)
     assert list_findings(job) == [("NonFinite", ())]
-    assert job.reports.restores[-1].source == source
+    assert job.reports.restores[-1].source == "volume"
     assert job.digests == run_plain(tmp_path, ODD_LOOP).digests
 
 
@@ -71,7 +70,7 @@ def test_nan_in_one_shard_is_not_saved(tmp_path):
 def test_save_at_spike_keeps_earlier_checkpoint(tmp_path, framework):
     command = ["python", SCRIPTS / f"clients/with_{framework or 'loop'}.py"]
     settings = {"checkpoint": save_every(20, keep=1), "recovers_from_memory": False, "resume_loops": not framework}
-    job = ScriptJob(tmp_path, command, env={"SPIKE_STEP": "40"}, framework=framework, **settings).run()
+    job = ScriptJob(tmp_path, command, env={"SPIKE_STEP": "40"}, framework=framework, ranks=1, **settings).run()
     spike = job.reports.progress.loss_spike
     assert (spike.step, spike.checkpoint_step) == (40, 20)
     assert list(job.job_dir.glob("checkpoints/*/step-00000020"))

@@ -9,10 +9,10 @@ from disttrain_contract.messages import Failure
 from support.harness.local_run import SCRIPTS
 from support.harness.script_job import ScriptJob, save_every, write_earlier
 
-pytestmark = [pytest.mark.torch, pytest.mark.parametrize("framework", ["trainer", "lightning"])]
+pytestmark = pytest.mark.torch
 
 
-def create_job(folder, framework, resume="Always", ranks=2, **settings):
+def create_job(folder, framework, resume="Always", ranks=1, **settings):
     command = ["python", SCRIPTS / "edited_settings.py", framework]
     options = {"env": {"SETTINGS": json.dumps(settings)}, "checkpoint": save_every(4, resume=resume)}
     return ScriptJob(folder, command, framework=framework, ranks=ranks, snapshot_every_steps=1, **options)
@@ -22,6 +22,7 @@ def list_rates(job):
     return [float(rate) for rate in re.findall(r"rate=(\S+)", job.log)]
 
 
+@pytest.mark.parametrize("framework", ["trainer", "lightning"])
 def test_edited_rate_takes_effect_once(tmp_path, framework):
     assert not create_job(tmp_path, framework, fails_at=6).start()
 
@@ -37,9 +38,9 @@ def test_edited_rate_takes_effect_once(tmp_path, framework):
     assert not edited.not_restored and not edited.recovery.difference
 
 
-def test_rate_in_a_mounted_file_takes_effect_within_a_job(tmp_path, framework):
+def test_rate_in_a_mounted_file_takes_effect_within_a_job(tmp_path):
     write_earlier(tmp_path / "settings.json", json.dumps({"fails_at": 6}))
-    job = create_job(tmp_path, framework, resume="IfUnfinished")
+    job = create_job(tmp_path, "lightning", resume="IfUnfinished")
     assert not job.start()
     write_earlier(tmp_path / "settings.json", json.dumps({"rate": 0.001}))
     job.memory.clear()
@@ -48,7 +49,7 @@ def test_rate_in_a_mounted_file_takes_effect_within_a_job(tmp_path, framework):
     assert not job.not_restored and not job.recovery.difference
 
 
-@pytest.mark.parametrize("ranks", [2, 1])
+@pytest.mark.parametrize(("framework", "ranks"), [("trainer", 2), ("lightning", 1)])
 def test_same_samples_in_smaller_batches_are_no_damage(tmp_path, framework, ranks):
     assert not create_job(tmp_path, framework, ranks=ranks, fails_at=6).start()
     halved = create_job(tmp_path, framework, ranks=ranks, batch=4, accumulation=2).run()

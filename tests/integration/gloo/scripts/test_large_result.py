@@ -21,7 +21,9 @@ def test_result_is_committed_before_the_script_continues(tmp_path, case):
     kind, signal = case.split()
     command = ["python", SCRIPTS / "with_slow_result.py", signal, *SCRIPT, kind]
     framework = {"trainer": "trainer", "lightning": "lightning"}.get(kind)
-    job = ScriptJob(tmp_path, command, framework=framework, checkpoint=DEFAULT_CHECKPOINTS, snapshot_every_steps=7)
+    job = ScriptJob(
+        tmp_path, command, ranks=1, framework=framework, checkpoint=DEFAULT_CHECKPOINTS, snapshot_every_steps=7
+    )
     assert not job.start()
     assert "read again" not in job.log  # They are hashed while they are written.
     assert_result_is_loaded(job)
@@ -29,7 +31,9 @@ def test_result_is_committed_before_the_script_continues(tmp_path, case):
 
 def test_result_survives_a_write_into_the_checkpoint_of_the_script(tmp_path):
     command = ["python", *SCRIPT, "saving_trainer"]
-    job = ScriptJob(tmp_path, command, framework="trainer", checkpoint=DEFAULT_CHECKPOINTS, snapshot_every_steps=7)
+    job = ScriptJob(
+        tmp_path, command, ranks=1, framework="trainer", checkpoint=DEFAULT_CHECKPOINTS, snapshot_every_steps=7
+    )
     job.run()
     (own,) = tmp_path.rglob("checkpoint-28")
     for name in ("optimizer.pt", "model.safetensors"):
@@ -38,5 +42,5 @@ def test_result_survives_a_write_into_the_checkpoint_of_the_script(tmp_path):
 
 
 def test_result_replaces_a_checkpoint_of_the_same_step(tmp_path):
-    job = ScriptJob(tmp_path, ["python", *SCRIPT, "protect"], framework=None, checkpoint=save_every(14))
+    job = ScriptJob(tmp_path, ["python", *SCRIPT, "protect"], ranks=1, checkpoint=save_every(14))
     assert_result_is_loaded(job.run())

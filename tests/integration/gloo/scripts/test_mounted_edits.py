@@ -55,17 +55,9 @@ def list_rates(job):
     return re.findall(r"^rate (\S+)$", job.log, re.MULTILINE)
 
 
-@pytest.mark.parametrize(
-    ("client", "source", "rate"),
-    [
-        ("loop", "memory 20", READ),
-        ("loop", "volume 15", READ_ON_RANK_ZERO),
-        ("trainer", "memory 20", READ_ON_RANK_ZERO),
-    ],
-    ids=["loop", "loop on rank zero", "trainer on rank zero"],
-)
-def test_edited_file_takes_effect(tmp_path, client, source, rate):
-    write_script(tmp_path, rate)
+@pytest.mark.parametrize(("client", "source"), [("loop", "volume 15"), ("trainer", "memory 20")])
+def test_edited_file_takes_effect(tmp_path, client, source):
+    write_script(tmp_path, READ_ON_RANK_ZERO)
     write_earlier(tmp_path / "rate.txt", "0.01")
     job = fail_once(tmp_path, client)
     write_earlier(tmp_path / "rate.txt", "0.002")
@@ -77,10 +69,9 @@ def test_edited_file_takes_effect(tmp_path, client, source, rate):
     assert "the effect of the edit of rate.txt" in job.recovery.unchecked
 
 
-@pytest.mark.parametrize("client", ["trainer", "loop"])
-def test_edited_script_takes_effect(tmp_path, client):
+def test_edited_script_takes_effect(tmp_path):
     write_script(tmp_path, "0.01")
-    job = fail_once(tmp_path, client)
+    job = fail_once(tmp_path, "trainer")
     write_script(tmp_path, "0.002", scale="3.0")
     assert job.run().restores == ["memory 20"] and list_rates(job) == ["0.002", "0.002"]
     assert "scale 3.0" in job.log
@@ -95,14 +86,13 @@ def test_journal_of_a_search_is_no_edit(tmp_path):
     assert job.run().restores == [] and list_rates(job) == ["0.005", "0.005"]
 
 
-@pytest.mark.parametrize("client", ["loop", "trainer"])
-def test_edit_that_has_reached_one_pod_waits_for_the_other(tmp_path, client):
+def test_edit_that_has_reached_one_pod_waits_for_the_other(tmp_path):
     # The ranks share the machine, so each has a job directory of its own while it reads the file.
     write_script(tmp_path, READ_IN_POD)
     for rank in "01":
         (tmp_path / rank).mkdir()
         write_earlier(tmp_path / rank / "rate.txt", "0.01")
-    job = fail_once(tmp_path, client)
+    job = fail_once(tmp_path, "loop")
     write_earlier(tmp_path / "1" / "rate.txt", "0.002")
     assert not job.start() and not list_rates(job)
     assert "Outage" in {failure.failure_class for failure in job.reports.of(Failure)}

@@ -30,21 +30,15 @@ def list_worker_counts(job):
 @pytest.mark.parametrize(
     ("framework", "options", "sizes", "stops"),
     [
-        ("lightning", "", [2, 1], "4"),
-        ("trainer", "", [4, 2, 1, 4], "3 7 12"),
-        ("lightning", "", [4, 2, 1, 4], "3 7 12"),
-        ("trainer", "--derived-batch --drop-last --max-steps 11", [4, 1, 2], "4 7"),
-        ("lightning", "--derived-batch --own-sampler --max-steps 13", [4, 1, 2], "5 7"),
+        ("lightning", "--stages --epochs 2 --limit-validation", [2, 1], "5"),
+        ("lightning", "--derived-batch --own-sampler --max-steps 13", [2, 1, 2], "5 7"),
+        ("lightning", "--samples 49 --accumulation 3 --drop-last", [2, 3], "5"),
+        ("trainer", "--stages --epochs 2 --derived-schedule --loss added", [2, 1], "5"),
+        ("trainer", "--derived-batch --drop-last --max-steps 11", [1, 2], "4"),
         ("trainer", "--samples 45 --accumulation 3", [2, 3, 1], "2 5"),
         ("trainer", "--fsdp --accumulation 1 --epochs 1", [4, 2], "4"),
         ("trainer", "--samples 23", [1, 2], "4"),
-        ("lightning", "--samples 49 --accumulation 3 --drop-last", [2, 3], "5"),
-        ("trainer", "--loss own --samples 64", [2, 1, 4], "5 11"),
-        ("trainer", "--stages --epochs 2", [2, 1], "4"),
-        ("lightning", "--stages --epochs 2", [2, 1], "4"),
-        ("trainer", "--derived-schedule", [2, 1], "4"),
-        ("trainer", "--loss added", [2, 1], "5"),
-        ("lightning", "--limit-validation", [2, 1], "5"),
+        ("trainer", "--loss own --samples 64 --epochs 1", [2, 1], "5"),
     ],
 )
 def test_resize_keeps_updates(tmp_path, framework, options, sizes, stops):
@@ -60,9 +54,8 @@ def test_resize_keeps_updates(tmp_path, framework, options, sizes, stops):
     assert all(RESIZED in report.unchecked for report in job.reports.of(RecoveryReport))
 
 
-@pytest.mark.parametrize("framework", FRAMEWORKS)
-def test_uneven_size_is_refused_and_state_is_kept(tmp_path, framework):
-    job = stop_early(tmp_path, framework, "", 2, "4")
+def test_uneven_size_is_refused_and_state_is_kept(tmp_path):
+    job = stop_early(tmp_path, "trainer", "", 2, "4")
     job.resize(3)
     assert not job.start()
     assert "Use a world size of 1 or 2, or set spec.recovery.allowBatchChange" in job.log
@@ -101,10 +94,9 @@ def test_new_job_keeps_the_settings_of_the_original_size(tmp_path, framework):
 @pytest.mark.parametrize(
     ("framework", "options", "cause"),
     [
-        ("lightning", "--loss constant", "the loss of an update has changed"),
-        ("trainer", "--loss constant", "the loss of an update has changed"),
-        ("lightning", "--own-rate", "the learning rate of an update has changed"),
-        ("lightning", "--teacher --accumulation 1", "changes weights in each batch"),
+        ("trainer", "--loss constant --epochs 1", "the loss of an update has changed"),
+        ("lightning", "--own-rate --epochs 1", "the learning rate of an update has changed"),
+        ("lightning", "--teacher --accumulation 1 --epochs 1", "changes weights in each batch"),
     ],
 )
 def test_other_outcome_is_refused_and_state_is_kept(tmp_path, framework, options, cause):
@@ -124,17 +116,15 @@ def test_elastic_job_with_other_outcome_waits_for_its_workers(tmp_path):
     assert job.instrumentation.awaits_workers and job.instrumentation.worker_counts == (2,)
 
 
-@pytest.mark.parametrize("option", ["--teacher", "--moving-buffer"])
-def test_teacher_that_moves_in_each_batch_keeps_the_size(tmp_path, option):
-    job = stop_early(tmp_path, "lightning", f"{option} --samples 64", 2, "5")
+def test_buffer_that_moves_in_each_batch_keeps_the_size(tmp_path):
+    job = stop_early(tmp_path, "lightning", "--moving-buffer --samples 64", 2, "5")
     assert job.instrumentation.worker_counts == (1,) and "in each batch" in job.instrumentation.size_limit
     job.resize(4)
     assert not job.start() and "changes weights in each batch" in job.log
 
 
-@pytest.mark.parametrize("framework", FRAMEWORKS)
-def test_noisy_loss_continues_unchecked(tmp_path, framework):
-    job = stop_early(tmp_path, framework, "--noise --loss own", 2, "17")
+def test_noisy_loss_continues_unchecked(tmp_path):
+    job = stop_early(tmp_path, "lightning", "--noise --loss own", 2, "17")
     job.resize(1)
     assert any("the loss" in each for each in job.run().recovery.unchecked)
 

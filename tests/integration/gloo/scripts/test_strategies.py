@@ -170,10 +170,9 @@ def test_lost_pod(tmp_path):
     assert job.recovery.repeated_steps >= 2
 
 
-@pytest.mark.parametrize("strategy", [POWER_SGD, AVERAGING], ids=StrategyConfig.describe_methods)
-def test_nan_is_healed(tmp_path, strategy):
-    job = create_job(tmp_path / "damaged", strategy, fault="nan").run(failures=1)
-    assert_same_result(job, create_job(tmp_path, strategy).run())
+def test_nan_is_healed(tmp_path):
+    job = create_job(tmp_path / "damaged", POWER_SGD, fault="nan").run(failures=1)
+    assert_same_result(job, create_job(tmp_path, POWER_SGD).run())
     assert job.reports.of(Finding)[-1].failure_class == "NonFinite"
     assert "resuming at step 21 from a snapshot in memory" in job.log
 

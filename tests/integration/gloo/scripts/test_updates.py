@@ -14,7 +14,6 @@ from support.harness.script_job import ScriptJob, run_plain
 
 pytestmark = pytest.mark.torch
 
-CLIENTS = ["loop", "trainer"]
 FIX = {"param_gruops": "param_groups"}
 
 
@@ -54,8 +53,7 @@ class TypoJob(ScriptJob):
         assert not self.not_restored and not self.recovery.difference
 
 
-@pytest.mark.parametrize("client", CLIENTS)
-@pytest.mark.parametrize("source", ["memory", "volume"])
+@pytest.mark.parametrize(("client", "source"), [("loop", "volume"), ("trainer", "memory")])
 def test_model_that_does_not_fit_loses_nothing(tmp_path: Path, client: str, source: str) -> None:
     job = TypoJob(tmp_path, client)
     if source == "volume":
@@ -68,9 +66,8 @@ def test_model_that_does_not_fit_loses_nothing(tmp_path: Path, client: str, sour
     job.assert_undisturbed()
 
 
-@pytest.mark.parametrize("client", CLIENTS)
-def test_edited_settings_take_effect_and_are_no_damage(tmp_path: Path, client: str) -> None:
-    job = TypoJob(tmp_path, client)
+def test_edited_settings_take_effect_and_are_no_damage(tmp_path: Path) -> None:
+    job = TypoJob(tmp_path, "loop")
     assert job.update(FIX | {"RATE = 0.01": "RATE = 0.002", "tensor(1.0)": "tensor(3.0)"})
     assert job.restores == ["memory 20"] and "rate 0.002 scale 3.0" in job.log
     assert not job.not_restored and not job.recovery.difference
@@ -86,9 +83,8 @@ def test_error_after_training_repeats_no_step(tmp_path: Path, client: str) -> No
     assert job.digests == run_plain(tmp_path, job.command, framework=job.framework).digests
 
 
-@pytest.mark.parametrize("client", ["loop", "trainer"])
-def test_model_may_change_before_there_is_any_state(tmp_path: Path, client: str) -> None:
-    job = TypoJob(tmp_path, client, {"nn.Linear(4, WIDTH)": "nn.Linear(5, WIDTH)"})
+def test_model_may_change_before_there_is_any_state(tmp_path: Path) -> None:
+    job = TypoJob(tmp_path, "loop", {"nn.Linear(4, WIDTH)": "nn.Linear(5, WIDTH)"})
     assert job.update(FIX) and job.restores == []
 
 

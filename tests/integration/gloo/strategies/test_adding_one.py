@@ -43,12 +43,15 @@ LOCAL_TEST = (ROOT / "tests/support/extensions/midrange_tests.py").read_text()
 ONE_MESSAGE = Synchronization(method="oneMessage")
 
 
-def add_method_to_copy(tree: Path, name: str = "one_message", module: str = MODULE, line: str = REGISTRY_LINE) -> None:
-    """Copy the tree, and add only the page's module and registry line to it."""
+def copy_tree(tree: Path) -> None:
     for folder in ("operator/disttrain", "operator/disttrain_api", "trainer_image", "tests/support"):
         shutil.copytree(ROOT / folder, tree / folder, ignore=shutil.ignore_patterns("__pycache__"))
     for file in ("pyproject.toml", "tests/conftest.py", "tests/preload.py"):
         shutil.copy(ROOT / file, tree / file)
+
+
+def add_method(tree: Path, name: str, module: str, line: str) -> None:
+    """Add only the page's module and registry line to a copy of the tree."""
     (tree / f"trainer_image/disttrain_runtime/task/strategies/sync/{name}.py").write_text(module)
     registry = tree / "trainer_image/disttrain_contract/strategy.py"
     source, count = re.subn(r"(?m)^METHODS\b.*\{\n", lambda match: match[0] + line, registry.read_text())
@@ -73,23 +76,21 @@ def run_module(tree: Path, *arguments: str) -> str:
     return result.stdout
 
 
-def test_documented_method_trains_under_every_plan(tmp_path: Path) -> None:
-    add_method_to_copy(tmp_path)
+def test_documented_methods_train_under_every_plan(tmp_path: Path) -> None:
+    copy_tree(tmp_path)
+    add_method(tmp_path, "one_message", MODULE, REGISTRY_LINE)
+    add_method(tmp_path, "midrange", LOCAL_MODULE, LOCAL_REGISTRY_LINE)
     (tmp_path / "tests" / "test_one_message.py").write_text(TEST)
-    output = run_module(tmp_path, "pytest", "-v", "-p", "no:cacheprovider", "tests/test_one_message.py")
-    assert set(re.findall(r"test_matches_single_process\[(\w+)\] PASSED", output)) == set(PLANS)
-    assert f"{len(PLANS) + 2} passed" in output
-
-
-def test_documented_local_method_trains_under_every_plan(tmp_path: Path) -> None:
-    add_method_to_copy(tmp_path, "midrange", LOCAL_MODULE, LOCAL_REGISTRY_LINE)
     (tmp_path / "tests" / "test_midrange.py").write_text(LOCAL_TEST)
-    output = run_module(tmp_path, "pytest", "-v", "-p", "no:cacheprovider", "tests/test_midrange.py")
-    assert set(re.findall(r"test_matches_formula\[(\w+)\] PASSED", output)) == set(PLANS)
+    output = run_module(tmp_path, "pytest", "-v", "-p", "no:cacheprovider", "tests")
+    for test in ("test_matches_single_process", "test_matches_formula"):
+        assert set(re.findall(rf"{test}\[(\w+)\] PASSED", output)) == set(PLANS)
+    assert f"{2 * len(PLANS) + 2} passed" in output
 
 
 def test_registry_line_reaches_crd(tmp_path: Path) -> None:
-    add_method_to_copy(tmp_path)
+    copy_tree(tmp_path)
+    add_method(tmp_path, "one_message", MODULE, REGISTRY_LINE)
     crd = yaml.safe_load(run_module(tmp_path, "disttrain_api.crd"))
     spec = crd["spec"]["versions"][0]["schema"]["openAPIV3Schema"]["properties"]["spec"]
     strategy = spec["properties"]["strategy"]["properties"]

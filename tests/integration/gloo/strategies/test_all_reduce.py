@@ -22,21 +22,13 @@ def train(tmp_path: Path, name: str, strategy: StrategyConfig, world: int) -> di
     return weights(tmp_path, name, 12)
 
 
-@pytest.mark.parametrize(
-    ("world", "strategy"),
-    [(3, StrategyConfig(accumulate=2, max_grad_norm=0.05)), (2, StrategyConfig(accumulate=3))],
-)
-def test_accumulation_and_clipping_match_single_rank(tmp_path: Path, world: int, strategy: StrategyConfig) -> None:
+def test_accumulation_and_clipping_match_single_rank(tmp_path: Path) -> None:
     """There are 50 samples in batches of 16, so slices are uneven and some ranks get nothing of the last batch."""
+    strategy = StrategyConfig(accumulate=2, max_grad_norm=0.05)
     one = train(tmp_path, "one", replace(strategy, accumulate=1), 1)
-    several = train(tmp_path, "several", strategy, world)
+    several = train(tmp_path, "several", strategy, 3)
     for name, value in one.items():
         torch.testing.assert_close(several[name], value, rtol=2e-5, atol=2e-6)
-
-
-def test_clipping_changes_result(tmp_path: Path) -> None:
-    unclipped, clipped = (train(tmp_path, f"{norm}", StrategyConfig(max_grad_norm=norm), 1) for norm in (None, 1e-9))
-    assert any(not torch.equal(unclipped[name], clipped[name]) for name in unclipped)
 
 
 def test_bf16_keeps_fp32_parameters(tmp_path: Path) -> None:

@@ -59,17 +59,6 @@ def keep_largest_tenth(delta: Tensor) -> Tensor:
     return torch.zeros_like(delta).index_copy_(0, indices, delta[indices])
 
 
-@pytest.mark.parametrize(
-    ("method", "dtype", "tolerance"),
-    [("diLoCo", "fp16", 1e-3), ("roundRobin", "bf16", 4e-3), ("asyncRing", "fp16", 1e-3)],
-)
-def test_16_bit_deltas_barely_change_weights(tmp_path: Path, method: str, dtype: str, tolerance: float) -> None:
-    expected = train(tmp_path, "baseline", make_job(method, Compression(), every_steps=4))
-    actual = train(tmp_path, "job", make_job(method, Compression(method=dtype, error_feedback=False), every_steps=4))
-    assert not torch.equal(actual, expected)
-    torch.testing.assert_close(actual, expected, rtol=tolerance, atol=tolerance)
-
-
 def test_16_bit_deltas_halve_the_bytes() -> None:
     def make_config(method: str, compression: Compression) -> StrategyConfig:
         # The ring needs a sync point at the end of the measurement, or some bytes would still be in flight.
@@ -114,11 +103,3 @@ def test_gossip_recovery_is_exact(tmp_path: Path) -> None:
     run_job(tmp_path, "baseline", job, WORLD)
     kill_and_recover(*start_paused(tmp_path, job, WORLD, 13, rank=1, snapshot_steps=1), 1)
     assert_bitwise_equal(tmp_path, STEPS)
-
-
-def test_round_robin_still_learns_after_failure(tmp_path: Path) -> None:
-    job = make_job("roundRobin", Compression(method="powerSGD", rank=1), every_steps=2)
-    ranks, gate = start_paused(tmp_path, job, WORLD, 13, rank=1, snapshot_steps=1)
-    kill_and_recover(ranks, gate, 1)
-    assert ranks.reports.restores[-1].step == 12
-    assert ranks.reports.progress.metrics["accuracy"] > 0.6

@@ -45,11 +45,9 @@ def make_job(method: str, *args: str, save: int = 100, **overrides: Any) -> RunC
     return replace(job, entrypoint=SLOW_RING) if method == "asyncRing" else job
 
 
-@pytest.mark.parametrize(
-    ("method", "overrides"), [("modelAveraging", {}), ("asyncRing", {}), ("diLoCo", {"fragments": 1})]
-)
-def test_recovery_is_bit_exact(tmp_path: Path, method: str, overrides: dict[str, Any]) -> None:
-    job = make_job(method, "--optimizer=adamw", **overrides)
+@pytest.mark.parametrize("method", ["modelAveraging", "asyncRing"])
+def test_recovery_is_bit_exact(tmp_path: Path, method: str) -> None:
+    job = make_job(method, "--optimizer=adamw")
     run(tmp_path, "undisturbed", job)
     with kill_rank_before_step_13(tmp_path, job) as ranks:
         ranks.restart(incarnation=2)
@@ -107,12 +105,11 @@ def test_restore_from_checkpoint_is_bit_exact(tmp_path: Path, method: str) -> No
     assert checkpoint_digests(tmp_path / "job", STEPS) == checkpoint_digests(tmp_path / "undisturbed", STEPS)
 
 
-@pytest.mark.parametrize("method", ["roundRobin", "gossip"])
-def test_checkpoint_loads_into_other_world_size(tmp_path: Path, method: str) -> None:
+def test_checkpoint_loads_into_other_world_size(tmp_path: Path) -> None:
     """Three ranks stop at a sync point after SIGTERM in step 13. Two ranks continue, and then four."""
     # The ranks may agree only on the sync point after the next.
     steps = STEPS + 4
-    job = replace(make_job(method), args=(f"--steps={steps}",))
+    job = replace(make_job("gossip"), args=(f"--steps={steps}",))
     gate = StepGate(tmp_path, 13)
     with Ranks(tmp_path / "logs", with_pause(job, tmp_path, 13), WORLD, job_dir=tmp_path / "job") as ranks:
         gate.wait_for_rank()

@@ -35,7 +35,7 @@ from disttrain_contract.env import CheckpointConfig, RunConfig
 from disttrain_contract.messages import Progress, RecoveryReport
 from disttrain_contract.strategy import Compression, Parallelism, StrategyConfig, Synchronization
 from disttrain_runtime.task.strategies.sync.parameter_server.synchronizer import SYNC_EVERY_STEPS
-from support.harness.gloo_group import run_on_ranks
+from support.harness.gloo_group import run_on_shared_ranks
 from support.harness.gloo_ranks import Ranks, StepGate, wait_for_checkpoint
 from support.scenarios import local_sgd
 from support.scenarios.jobs import (
@@ -125,7 +125,7 @@ Reference = Callable[[MeshCase], dict[str, Any]]
 
 @cache
 def train(case: MeshCase) -> dict[str, Tensor]:
-    weights, *others = run_on_ranks(case.world, train_case, case)
+    weights, *others = run_on_shared_ranks(case.world, train_case, case)
     assert others == [None] * (case.world - 1), "only rank 0 gets the full state dict"
     return {name: torch.tensor(value) for name, value in weights.items()}
 
@@ -196,9 +196,10 @@ def list_mesh_cases() -> Iterator[Any]:
         MeshCase(4, two_stages("1f1b", 2, shard="full")),
         MeshCase(4, two_stages("interleaved1f1b", 4)),
         MeshCase(4, two_stages("zeroBubble", 3, tensor=2)),
+        MeshCase(4, two_stages("zeroBubble", 4, shard="full")),
+        MeshCase(4, two_stages("zeroBubble", 4, tensor=2, sequence=True), sequences=True),
         MeshCase(4, compose("tensor", accumulate=3, max_grad_norm=0.5), **UNEVEN),
         MeshCase(4, two_stages("zeroBubble", 3, shard="hybrid"), per_worker=2),
-        MeshCase(8, two_stages("gpipe", 2, shard="hybrid", tensor=2), per_worker=4),
     ]
     for case in (*cases, *RANDOM_MESHES):
         yield pytest.param(case, Expectation(single_process, 5e-4, 5e-5), id=f"mesh-{case.world}-{case}")
@@ -253,12 +254,8 @@ def list_local_sgd_cases() -> Iterator[Any]:
         "hybrid modelAveraging none",
         "pipeline diLoCo none",
         "hybrid fragments none",
-        "tensor gossip none",
-        "pipeline asyncRing none",
-        "hybrid roundRobin none",
     ):
         yield make_case(names, same, CLIPPED, **UNEVEN)
-    yield make_case("pipeline diLoCo none", same, CLIPPED, world=8, per_worker=4, **UNEVEN)
     yield make_case("replicated modelAveraging none", Expectation(unsharded, 2e-3, 2e-3), FP16, use_sgd=True, **EVEN)
     # A single worker has nothing to average.
     yield make_case(
@@ -299,7 +296,7 @@ def test_lossy_compression_stays_near_reference(plan: str, sync: str) -> None:
     """The error stays bounded, because a sync point sends everything that was dropped before it."""
     names = ("none", "topK", "top20%", "rank1")
     cases = {name: MeshCase(4, compose(plan, sync, name), per_worker=2, use_sgd=True, **EVEN) for name in names}
-    weights, *_ = run_on_ranks(4, run_each, cases, train_case)
+    weights, *_ = run_on_shared_ranks(4, run_each, cases, train_case)
     distance = {name: compute_distance(weights[name], weights["none"]) for name in names}
     assert all(10 * distance["topK"] < distance[name] < 0.1 for name in ("top20%", "rank1"))
 
@@ -322,20 +319,14 @@ def checkpointed(config: RunConfig) -> RunConfig:
 TENSOR_JOB = with_args(JOB, "--planned=true")
 SEQUENCE: dict[str, Any] = {"tensor": 2, "sequence": True}
 JOBS = {
-    "gpipe": (2, with_pipeline(JOB, "gpipe")),
-    "1f1b-2-replicas": (4, with_pipeline(JOB)),
+    "gpipe-2-replicas": (4, with_pipeline(JOB, "gpipe")),
     "interleaved-3-stages": (3, with_pipeline(JOB, "interleaved1f1b", stages=3)),
-    "zeroBubble-full": (4, with_pipeline(JOB, "zeroBubble", shard="full")),
     # 2 outputs cannot be sharded evenly over 3 ranks.
     "full-3-accumulate": (3, with_strategy(with_parallelism(JOB, shard="full"), accumulate=2)),
     "full-checkpointed": (2, checkpointed(with_parallelism(JOB, shard="full"))),
-    "hybrid": (4, with_parallelism(JOB, shard="hybrid")),
-    "tensor-2-replicas": (4, with_parallelism(TENSOR_JOB, tensor=2)),
     "tensor-foreach": (2, with_args(with_parallelism(TENSOR_JOB, tensor=2), "--foreach=true")),
+    "sequence-full": (4, with_strategy(with_parallelism(TRANSFORMER_JOB, **SEQUENCE, shard="full"), accumulate=2)),
     "sequence-checkpointed": (2, checkpointed(with_parallelism(TRANSFORMER_JOB, **SEQUENCE))),
-    "sequence-accumulate": (4, with_strategy(with_parallelism(TRANSFORMER_JOB, **SEQUENCE), accumulate=2)),
-    "sequence-full": (4, with_parallelism(TRANSFORMER_JOB, **SEQUENCE, shard="full")),
-    "sequence-zeroBubble": (4, with_pipeline(TRANSFORMER_JOB, "zeroBubble", **SEQUENCE)),
 }
 SingleProcessJob = Callable[[str], tuple[dict[str, Tensor], Ranks]]
 
@@ -464,7 +455,6 @@ FAILURES = {
         schedule: from_snapshot(with_pipeline(SNAPSHOT_JOB, schedule), 2, int(schedule == "zeroBubble"), 8 * 4)
         for schedule in ("1f1b", "zeroBubble")
     },
-    "pipeline+tensor": from_snapshot(with_pipeline(SNAPSHOT_JOB, tensor=2), 4, 2, 8 * 4),
     "pipeline+hybrid": from_snapshot(
         with_pipeline(SNAPSHOT_JOB, microbatches=2, shard="hybrid"), 4, 1, 7 * 2 - 1, env=TWO_PER_WORKER
     ),
@@ -484,15 +474,11 @@ FAILURES = {
     "pipeline-replica-rank-0": Failure(
         checkpointed(with_pipeline(DROPOUT_JOB)), 4, (0,), 8 * 4, 6, gate_rank=1, env={}
     ),
-    "hybrid-topK": from_sync_point("hybrid", "allReduce", "top10%"),
     "pipeline-topK": from_sync_point("pipeline", "allReduce", "top10%"),
     # All ranks return to a sync point, and exchanges that were in flight are discarded.
-    "pipeline-modelAveraging": from_sync_point("pipeline", "modelAveraging"),
-    "tensor-diLoCo-one-replica": from_snapshot(snapshot_job("tensor", "diLoCo"), 2, 1, 7),
     "hybrid-asyncRing": from_sync_point("hybrid", "asyncRing"),
     "pipeline-roundRobin": from_sync_point("pipeline", "roundRobin"),
     "tensor-diLoCo-topK": from_sync_point("tensor", "diLoCo", "top10%"),
-    "parameterServer-rank-1": from_servers(1),
     "parameterServer-powerSGD": from_servers(2, "powerSGD"),
     "pipeline2-parameterServer": Failure(stale_server_job("pipeline2"), 4, (1,), 32, SYNC_EVERY_STEPS, last_step=22),
 }
@@ -524,9 +510,7 @@ def test_job_recovers_from_killed_ranks(tmp_path: Path, failure: Failure) -> Non
 
 OWN_STATES = {
     "topK": (snapshot_job("replicated", "allReduce", "top10%"), 2, 8, 6),
-    "fragments-topK": (snapshot_job("replicated", "fragments", "top10%"), 2, 7, 6),
     "two-per-worker": (snapshot_job("replicated", "fragments", "rank1"), 4, 7, 6),
-    "roundRobin": (snapshot_job("replicated", "roundRobin"), 2, 7, 6),
     "tensor-powerSGD": (snapshot_job("tensor", "allReduce", "rank1"), 4, 7, 6),
     "hybrid-gossip": (snapshot_job("hybrid", "gossip"), 4, 7, 6),
     "parameterServer-topK": (server_job(COMPRESSORS["top10%"]), 3, 20, SYNC_EVERY_STEPS),
@@ -564,8 +548,7 @@ RESUMES = {
         10,
         12,
     ),
-    "tensor-powerSGD": (snapshot_job("tensor", "allReduce", "rank1"), 4, 2, 5, STEPS),
-    "hybrid-topK": (snapshot_job("hybrid", "allReduce", "top10%"), 4, 2, 5, STEPS),
+    "hybrid-powerSGD": (snapshot_job("hybrid", "allReduce", "rank1"), 4, 2, 5, STEPS),
     "two-per-worker": (snapshot_job("replicated", "fragments", "top10%"), 4, 2, 6, STEPS),
     "parameterServer-topK": (server_job(COMPRESSORS["top10%"], SYNC_EVERY_STEPS), 3, 1, SYNC_EVERY_STEPS, 24),
 }

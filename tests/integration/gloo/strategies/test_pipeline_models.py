@@ -16,7 +16,7 @@ import torch
 
 from disttrain_contract.checkpoint_files import StoredCheckpoint
 from disttrain_contract.strategy import Synchronization
-from support.harness.gloo_group import run_on_ranks
+from support.harness.gloo_group import run_on_shared_ranks
 from support.scenarios.jobs import (
     SNAPSHOT_JOB,
     assert_bitwise_equal,
@@ -30,7 +30,7 @@ from support.scenarios.pipelines import PipelineCase, find_problems, make_config
 from support.scenarios.strategies import run_each
 from support.tasks import pipelines
 
-pytestmark = [pytest.mark.torch, pytest.mark.timeout(200)]
+pytestmark = [pytest.mark.torch, pytest.mark.usefixtures("preloaded_transformers"), pytest.mark.timeout(200)]
 
 DILOCO = Synchronization(method="diLoCo", every_steps=2)
 
@@ -41,7 +41,7 @@ def plain(name: str, *split: str, **fields: Any) -> PipelineCase:
 
 def check_cases(world: int, trained: Mapping[str, PipelineCase], refused: Mapping[str, PipelineCase]) -> None:
     """Assert that some cases match a plain loop, and that all ranks refuse the others with the name in the message."""
-    for results in run_on_ranks(world, run_each, {**refused, **trained}, find_problems):
+    for results in run_on_shared_ranks(world, run_each, {**refused, **trained}, find_problems):
         assert {name: results[name] for name in trained if results[name]} == {}
         for message in refused:
             assert len(results[message]) == 1 and results[message][0].startswith("refused: "), message
@@ -74,7 +74,7 @@ def test_all_schedules_match_plain_loop() -> None:
 
 def test_dropout_does_not_depend_on_split() -> None:
     cases = {name: plain("dropout", name) for name in ("blocks.1", "blocks.3")}
-    weights, _ = run_on_ranks(2, run_each, cases, train_with_seeds)
+    weights, _ = run_on_shared_ranks(2, run_each, cases, train_with_seeds)
     for name, values in weights["blocks.1"].items():
         assert torch.allclose(torch.tensor(values), torch.tensor(weights["blocks.3"][name]), atol=1e-6), name
 

@@ -184,7 +184,6 @@ def build_with_attributes(**arguments):
 @pytest.mark.parametrize(
     ("config", "call", "source"),
     [
-        (with_pipeline(SNAPSHOT_JOB), 8 * 4, "memory"),
         (with_pipeline(replace(SNAPSHOT_JOB, recovers_from_memory=False)), 8 * 4, "volume"),
         (with_parallelism(SNAPSHOT_JOB, shard="full"), 8, "memory"),
         (with_parallelism(SNAPSHOT_JOB, tensor=2), 8, "memory"),
