@@ -1,6 +1,6 @@
 """A loop that loses one kind of state in a recovery, or that is merely noisy. See `planned_faults` for FAULTS.
 
-hook: a gradient hook from step 11 on. offset: a position that only the kernel keeps. noise: system entropy.
+hook: a gradient hook from step 11 on. offset: a position that only the kernel keeps. noise: other noise in each start.
 spool: the files in the folders spool-RANK, which it removes. pruned: other parameters from step 11 on.
 draws: that position decides how many random numbers a step draws.
 timer, early-timer: rank 1 draws random numbers after each pause, behind the update or before the forward pass.
@@ -11,6 +11,7 @@ With a second argument, the script saves to that file every 8 steps and resumes 
 
 import hashlib
 import os
+import random
 import sys
 import time
 from pathlib import Path
@@ -75,7 +76,7 @@ for step in range(first + 1, 31):
         message.unlink()
         batch = batch + int(message.name) / 10
     elif kind == "noise":
-        batch = batch + int.from_bytes(os.urandom(4)) / 2**35
+        batch = batch * (1 + random.Random(f"{count_restarts()} {step}").random() / 10)
     elif kind == "hook" and step == 11:
         layer.weight.register_hook(torch.sign)
     elif kind == "pruned" and step == 11:
