@@ -2,6 +2,7 @@
 
 import base64
 import fcntl
+import itertools
 import json
 import multiprocessing
 import os
@@ -564,69 +565,132 @@ def test_database_that_set_up_changes_is_named(job):
     assert not job.run(do_nothing, 3, 6, set_up) and "losses.db, which the set-up may have" in job.seen.possible[0]
 
 
-@pytest.mark.parametrize("journal_mode", ["delete", "wal"])
-@pytest.mark.parametrize(
-    ("statement", "is_lost"),
-    [("drop table if exists 'a\"b'", True), ("delete from 'a\"b'", True), ("insert into 'a\"b' values (0)", False)],
-)
-def test_rows_that_set_up_removes_from_a_database_are_a_loss(job, journal_mode, statement, is_lost):
-    held = []
+CREATE = "create table if not exists t(key text primary key, a, b)"
+ROWS = "insert or {} into t values " + ", ".join(f"('{step}', null, x'00')" for step in range(1, 9))
+DATABASE_HABITS = {
+    "progress": (f"{CREATE}; replace into t values ('run', 0, 'running')", "update t set a = {0}"),
+    "counter": (f"{CREATE}; replace into t values ('total', 0, null)", "update t set a = a + {0}"),
+    "column": (f"{CREATE}; {ROWS.format('replace')}", "update t set a = {0} / 7.0, b = x'0{0}' where key = '{0}'"),
+    "kept column": (f"{CREATE}; {ROWS.format('ignore')}", "update t set a = {0} where key = '{0}'"),
+    "queue": (f"{CREATE}; {ROWS.format('ignore')}", "delete from t where key = '{0}'"),
+    "dropped table": (f"drop table if exists t; {CREATE}", "insert into t values ({0}, 1, 2)"),
+    "late table": ("drop table if exists t", "create table if not exists t('a\"b');insert into t values ({0})"),
+    "last rows": (f"{CREATE}; delete from t", "insert into t values ({0}, {0}, 0);delete from t where a < {0} - 2"),
+    "long text": (f"{CREATE}; replace into t values (1, '', 0)", f"update t set a = a || '{'x' * 100}{{0}}'"),
+}
 
-    def set_up(out):
-        held.append(sqlite3.connect(out / "losses #1.db", isolation_level=None))
-        create = "create table if not exists 'a\"b'(step)"
-        held[0].executescript(f"pragma journal_mode = {journal_mode}; {create}; {statement}; {create}")
 
-    def save(_, step):
+class DatabaseScript:
+    """Runs some statements in its set-up and others in each step. Step 4 is lost, and so is a start without steps."""
+
+    def __init__(self, set_up, step, *, mode="delete", commit_every=1, removes_file=False):
+        self.statements, self.step = f"pragma journal_mode = {mode}; {set_up}".split(";"), step.split(";")
+        self.commit_every, self.removes_file = commit_every, removes_file
+
+    def set_up(self, out):
+        if self.removes_file:
+            (out / "losses #1.db").unlink(missing_ok=True)
+        self.database = sqlite3.connect(out / "losses #1.db", isolation_level=None if self.commit_every == 1 else "")
+        self.database.row_factory, self.database.text_factory = lambda *_: None, bytes
+        for statement in self.statements:
+            self.database.execute(statement)
+
+    def save(self, _, step):
         time.sleep(0.02)  # The times of files are coarse.
-        held[0].execute("insert into 'a\"b' values (?)", (step,))
+        for statement in self.step:
+            self.database.execute(statement.format(step))
+        if step % self.commit_every == 0:
+            self.database.commit()
 
-    assert not job.run(save, 0, 3, set_up) and not job.run(save, 3, 6, set_up)
-    assert ["losses #1.db" in each for each in job.seen.certain] == [True] * is_lost
+    def recover(self, job):
+        assert not job.run(self.save, 0, 4, self.set_up)
+        assert not job.start(lambda: self.set_up(job.out))
+        assert not job.run(self.save, 3, 6, self.set_up)
+
+    def assert_undisturbed(self, job):
+        self.set_up(job.folder)
+        for step in range(1, 7):
+            self.save(job.folder, step)
+        self.database.close()
+        assert read_rows(job.out) == read_rows(job.folder) and not job.seen.certain
 
 
-@pytest.mark.parametrize("journal_mode", ["delete", "wal"])
+def read_rows(folder):
+    with closing(sqlite3.connect(folder / "losses #1.db")) as database:
+        return sorted(database.execute("select * from t"))
+
+
 @pytest.mark.parametrize(
-    ("reset", "update", "is_lost"),
+    ("habit", "options"),
     [
-        ("replace into t values ('1', null, random()), ('2', null, random())", "a = {0} where key = '{0}'", True),
-        ("replace into t values ('total', 0, null)", "a = a + {0}", True),
-        ("insert or ignore into t values ('1', null, 0), ('2', null, 0)", "a = {0} where key = '{0}'", False),
-        ("replace into t values ('run', 'running', null)", "a = 'failed', b = {0}", False),
+        *((habit, {}) for habit in DATABASE_HABITS),
+        *itertools.product(["counter", "column"], [{"mode": "wal"}, {"commit_every": 2}, {"removes_file": True}]),
     ],
+    ids=str,
 )
-def test_values_that_set_up_resets_in_a_database_are_a_loss(job, journal_mode, reset, update, is_lost):
-    held = []
-
-    def set_up(out):
-        held.append(sqlite3.connect(out / "losses.db", isolation_level=None))
-        create = "create table if not exists t(key text primary key, a, b)"
-        held[0].executescript(f"pragma journal_mode = {journal_mode}; {create}; {reset}")
-
-    def save(_, step):
-        time.sleep(0.02)  # The times of files are coarse.
-        held[0].execute(f"update t set {update.format(step)}")
-
-    assert not job.run(save, 0, 3, set_up) and not job.run(save, 3, 6, set_up)
-    assert ["losses.db" in each for each in job.seen.certain] == [True] * is_lost
+def test_database_returns_to_the_restored_step(job, habit, options):
+    script = DatabaseScript(*DATABASE_HABITS[habit], **options)
+    script.recover(job)
+    script.assert_undisturbed(job)
+    assert "removes_file" in options or not job.seen.possible
 
 
-def test_reset_that_only_the_first_step_commits_is_a_loss(job):
-    held = []
+@pytest.mark.parametrize("mode", ["delete", "wal"])
+def test_rows_that_were_not_committed_come_back(job, mode):
+    script = DatabaseScript(CREATE, "insert into t values ({0}, 1, 2)", mode=mode, commit_every=6)
+    script.recover(job)
+    script.assert_undisturbed(job)
 
-    def set_up(out):
-        held.append(sqlite3.connect(out / "losses.db"))
-        held[0].row_factory = lambda *_: None
-        held[0].execute("create table if not exists t(id integer primary key, loss)")
-        held[0].executemany("replace into t values (?, null)", [(row,) for row in range(7)])
 
-    def save(_, step):
-        time.sleep(0.02)  # The times of files are coarse.
-        with held[0]:
-            held[0].execute("update t set loss = 1 where id = ?", (step,))
+def test_rows_of_other_programs_stay(job):
+    set_up = f"{CREATE}; replace into t values ('own', 0, 0); insert into t values (random(), 'start', 0)"
+    script = DatabaseScript(set_up, "update t set a = a + 1 where key = 'own'")
+    with closing(sqlite3.connect(job.out / "losses #1.db")) as other:
+        other.executescript(f"{CREATE}; insert into t values ('other', 1, 0), ('taken', 1, 0)")
+    assert not job.run(script.save, 0, 4, script.set_up)
+    with closing(sqlite3.connect(job.out / "losses #1.db")) as other:
+        other.executescript("update t set a = 2 where key = 'other'; delete from t where key = 'taken'")
+    assert not job.run(script.save, 3, 6, script.set_up) and not job.seen.certain
+    assert [a for _, a, _ in read_rows(job.out)] == ["start", "start", 2, 6]
 
-    assert not job.run(save, 0, 3, set_up) and not job.run(save, 3, 6, set_up)
-    assert "losses.db" in job.seen.certain[0]
+
+def test_later_call_gets_its_own_rows(job):
+    script = DatabaseScript(*DATABASE_HABITS["counter"])
+
+    def program(*calls):
+        script.set_up(job.out)
+        for call_id, (start, stop) in enumerate(calls, 1):
+            job.train(script.save, start, stop, call_id=call_id)
+
+    assert not job.start(lambda: program((0, 3), (0, 7)))
+    assert not job.start(lambda: program((3, 3), (6, 7)))
+    assert read_rows(job.out) == [("total", 6 + 28, None)] and not job.seen.certain
+
+
+@pytest.mark.parametrize("value", ["zeroblob(600000)", f"'{HUGGING_FACE}'"], ids=["large", "credential"])
+@pytest.mark.parametrize("is_reset", [False, True])
+def test_table_that_no_state_holds_is_lost_only_if_it_is_reset(job, value, is_reset):
+    set_up = f"{CREATE}; create table if not exists p(id integer primary key, step); replace into p values (1, 0)"
+    step = f"replace into t values ({{0}}, {value}, 0);update p set step = {{0}}"
+    DatabaseScript(set_up + "; delete from t" * is_reset, step).recover(job)
+    assert ["losses #1.db" in each for each in job.seen.certain] == [True] * is_reset
+    assert HUGGING_FACE not in job.seen.states[3] and len(job.seen.states[3]) < 10_000
+
+
+@pytest.mark.parametrize("mode", ["w", "a"])
+def test_snapshot_keeps_the_locks_of_the_script(job, mode):
+    def program():
+        with (job.out / "lock").open(mode) as file:
+            fcntl.lockf(file, fcntl.LOCK_EX)
+            job.train(do_nothing, 0, 6)
+            if not (pid := os.fork()):
+                with suppress(OSError):
+                    fcntl.lockf(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+                    os._exit(1)
+                os._exit(0)
+            assert os.waitpid(pid, 0)[1] == 0, "another process has got the lock"
+
+    assert not job.start(program)
 
 
 @pytest.mark.parametrize(

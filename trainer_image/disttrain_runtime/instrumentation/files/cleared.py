@@ -55,6 +55,8 @@ _CLOCK_TICK_SECONDS = 0.05
 """The times of files are coarse."""
 _NO_OUTPUT = re.compile(r"^/(dev|proc|sys)/|/tmp\w{8}[^/]*$|/(mlflow\.db|\.coverage)[^/]*$|\.disttrain-")
 
+_DATABASE_SUFFIXES = ("", "-wal", "-journal")
+"""The files of a database that only a writer changes."""
 _RUNTIME_FILE = re.compile(rf"{paths.CHECKPOINTS}/|{paths.FENCE}|{paths.PRIVACY}|\.")
 
 _COMMANDS = Patch("{os:system, subprocess:Popen.__init__}", feature=Feature.OUTPUT_FOLDERS, scope=Scope.PARENT)
@@ -91,8 +93,8 @@ class ClearedFiles:
         self._read_names: deque[str] = deque(maxlen=MAX_FILES)
         self._native: set[str] = set()
         """The files in which a library may change anything, such as a database."""
-        self._databases: dict[str, databases.Summary | None] = {}
-        """The databases that training has written, from before the set-up could change them."""
+        self._databases = databases.Databases()
+        self._changed_databases: set[str] = set()
         self._returned: set[str] = set()
         """The files, other than logs, to which this rank has given their last version."""
         self._moved_ends: set[str] = set()
@@ -106,7 +108,6 @@ class ClearedFiles:
         self._start, self._earlier = start, start.record if start is not None else self._earlier
         self.obstacle = self._earlier.obstacle
         self._written, self._read, self._native = {}, set(), set()
-        self._databases = {}
         self.began = time.time()  # noqa: TID251 - it is compared with the times of files
         self.is_watching, self._is_first_call = True, not num_calls
         if start is None:
@@ -132,13 +133,29 @@ class ClearedFiles:
         return bool(self._read)
 
     @guarded(Feature.OUTPUT_FOLDERS)
-    def note_native_file(self, path: str) -> None:
+    def note_native_file(self, path: str, *, is_database: bool) -> None:
         """Note that a library opens a file for changes that cannot be seen."""
         if not self.is_watching or path in self._native or len(self._native) >= MAX_FILES:
             return
         self._native.add(path)
-        if self.is_repeated and _may_be_output(path) and (self.is_result(path) or self.is_from_training(f"{path}-wal")):
-            self._databases[path] = databases.summarize(path)
+        if is_database and _may_be_output(path):
+            self._databases.add(path)
+            if self.is_repeated and not is_volume_hanging():
+                with suppress(OSError), lock_archive():
+                    is_from_training = self.is_result(path) or self.is_from_training(f"{path}-wal")
+                    self._databases.keep_summary(path, is_from_training=is_from_training)
+
+    def _find_changed_databases(self) -> list[str]:
+        """Return the databases that have been written since the latest set-up began."""
+        return [path for path in self._databases.paths if any(self._is_modified(path + x) for x in _DATABASE_SUFFIXES)]
+
+    @guarded(Feature.OUTPUT_FOLDERS)
+    def capture_databases(self) -> databases.SavedDatabases:
+        """Return the record of the databases for a state. One that the script only reads is left out."""
+        if not self._databases.paths or is_volume_hanging():
+            return {}
+        self._changed_databases.update(self._find_changed_databases())
+        return databases.capture(filter(self._changed_databases.__contains__, self._databases.paths))
 
     def note_read_name(self, file: object) -> None:
         """Note the name of a file that any code of the set-up reads. This is cheap enough for a scan of a dataset."""
@@ -252,9 +269,8 @@ class ClearedFiles:
         """Find the files that the set-up has changed in a way that can be neither seen nor undone."""
         if is_volume_hanging():
             return
-        for path in () if self.is_repeated else filter(_may_be_output, self._native):
-            if any(self._is_modified(path + suffix) for suffix in ("", "-wal", "-journal")):
-                databases.record_initial_values(path)
+        for path in () if self.is_repeated else self._find_changed_databases():
+            self._databases.record_initial_values(path)
         held = _list_written_descriptors() - {*self._logs.list_streams().values()}
         self._native = {path for path in self._native | held if _may_be_output(path) and self._is_modified(path)}
         if self._native and self._is_first_call:
@@ -305,8 +321,10 @@ class ClearedFiles:
 
     @property
     def has_files(self) -> bool:
-        """Whether `put_back` or `rewind` has anything to do."""
-        return bool(self._returned or self.list_kept() or (self._may_have_archive and rewind.list_versions()))
+        """Whether `put_back` or `rewind` may have anything to do."""
+        if self._returned or (self._databases.paths and not is_volume_hanging()):
+            return True
+        return bool(self.list_kept() or (self._may_have_archive and rewind.list_versions()))
 
     @guarded(Feature.OUTPUT_FOLDERS)
     def put_back(self) -> None:
@@ -353,6 +371,17 @@ class ClearedFiles:
                 except OSError:
                     self.lost.append(path)
 
+    @guarded(Feature.OUTPUT_FOLDERS)
+    def rewind_databases(self, saved: databases.SavedDatabases) -> None:
+        """Return the rows that the set-up has reset to the restored step, after `put_back`."""
+        self._changed_databases.update(saved)
+        with suppress(OSError), lock_archive():
+            for path in self._databases.paths:
+                is_back = self._databases.put_back(path, saved.get(path), is_removed=path in self.lost)
+                self.lost = [each for each in self.lost if each != path] + [path] * (not is_back)
+                if self._databases.is_summarized(path) and None not in saved.get(path, {"": None}).values():
+                    self._native -= {path + suffix for suffix in (*_DATABASE_SUFFIXES, "-shm")}
+
     def _seek_ends(self) -> None:
         for stream, path in self._logs.list_streams().items():
             if path in self._moved_ends:
@@ -360,7 +389,9 @@ class ClearedFiles:
                     stream.seek(0, os.SEEK_END)
 
     def discard_last_versions(self) -> None:
-        """Delete what `rewind` needs, because restored training has made a step."""
+        """Delete what `rewind` needs, because training has made a step."""
+        for record in self._databases.forget_set_ups():
+            run_or_defer(record.unlink)
         if self._moved_ends:
             run_or_defer(rewind.discard_versions)
         self._returned.clear()
@@ -417,8 +448,6 @@ class ClearedFiles:
     def finish_recovery(self) -> FileLosses:
         """Describe the output of training that is not back in place, and set it aside."""
         self._seek_ends()
-        earlier, self._databases = self._databases, {}
-        self.lost += [path for path, found in earlier.items() if found and databases.has_lost_output(path, found)]
         lost, self.lost = sorted(set(self.lost)), []
         certain = [f"the earlier contents of {summarize_names(lost)}"] if lost else []
         possible = []

@@ -34,6 +34,7 @@ import xxhash
 
 from disttrain_runtime.instrumentation import records
 from disttrain_runtime.instrumentation.files.logs import TABLES
+from disttrain_runtime.instrumentation.files.reading import open_beside_locks
 from disttrain_runtime.system.user_code import is_user_frame
 
 _MARK_BYTES = 256
@@ -65,7 +66,7 @@ def read_mark(path: str, size: int | None = None) -> Mark | None:
     """Return the mark of a place in a file, by default of its end, or None if there is no such place."""
     with suppress(OSError):
         if Path(path).is_file():  # Opening a pipe would block.
-            with FileIO(path) as file:
+            with open_beside_locks(path) as file:
                 size = os.fstat(file.fileno()).st_size if size is None else size
                 tail = os.pread(file.fileno(), min(size, _MARK_BYTES), max(0, size - _MARK_BYTES))
             return (size, xxhash.xxh3_64_hexdigest(tail)) if len(tail) == min(size, _MARK_BYTES) else None

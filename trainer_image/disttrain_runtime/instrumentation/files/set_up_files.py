@@ -23,6 +23,7 @@ from disttrain_contract.credentials import find_credential_in_file
 from disttrain_runtime.instrumentation.files import journal, rewind
 from disttrain_runtime.instrumentation.files.backups import SMALL_BYTES, locate_replaced
 from disttrain_runtime.instrumentation.files.history import MAX_PATHS
+from disttrain_runtime.instrumentation.files.reading import open_beside_locks
 
 _MAX_FILES = 32
 _MAX_BYTES = 256 * 1024
@@ -89,7 +90,7 @@ class SetUpFiles:
                 found[path] = version, None
                 with suppress(OSError):
                     if (size := Path(path).stat().st_size) <= room:
-                        found[path] = version, _encode_contents(Path(path).read_bytes())
+                        found[path] = version, _encode_contents(_read_bytes(path))
                         room -= size
         return found
 
@@ -104,8 +105,13 @@ def _read_digest(path: str) -> str | None:
     """The time of a file would not show a write through a memory map."""
     with suppress(OSError):
         if Path(path).is_file() and Path(path).stat().st_size <= SMALL_BYTES:
-            return xxhash.xxh3_64_hexdigest(Path(path).read_bytes())
+            return xxhash.xxh3_64_hexdigest(_read_bytes(path))
     return None
+
+
+def _read_bytes(path: str) -> bytes:
+    with open_beside_locks(path) as file:
+        return file.readall()
 
 
 def restore_contents(path: str, version: str, contents: str | None) -> bool:

@@ -26,6 +26,7 @@ from disttrain_contract import env
 from disttrain_runtime.instrumentation import loop_search
 from disttrain_runtime.instrumentation.files import journal
 from disttrain_runtime.instrumentation.files.cleared import ClearedFiles, may_be_trigger
+from disttrain_runtime.instrumentation.files.databases import SavedDatabases
 from disttrain_runtime.instrumentation.files.history import Change, FileHistory, Position
 from disttrain_runtime.instrumentation.files.logs import OpenLogs
 from disttrain_runtime.instrumentation.files.lost_rows import EMPTY, LostRows, Mark, read_mark
@@ -63,6 +64,7 @@ class FileState:
         open_logs: See `OpenLogs.list_continued`.
         ends: Where each file ended to which training appends, and whether no other program does so.
         set_up_files: See `SetUpFiles.capture`.
+        databases: See `databases.capture`.
         tracker_steps: The next step of each run in an experiment tracker that counts its steps itself.
         call_id: Identifies the training call in all processes. Its number does not, because a script that restarts may
             skip the calls that have finished.
@@ -72,6 +74,7 @@ class FileState:
     open_logs: list[str] = field(default_factory=list)
     ends: dict[str, tuple[int, str, bool]] = field(default_factory=dict)
     set_up_files: Records = field(default_factory=dict)
+    databases: SavedDatabases = field(default_factory=dict)
     tracker_steps: dict[str, int] = field(default_factory=dict)
     call_id: int = 0
 
@@ -244,9 +247,10 @@ class FileWatcher(ScriptFiles):
     @override
     @guarded(Feature.OUTPUT_FOLDERS)
     def rewind_cleared_files(self, state: str) -> None:
-        if "ends" in (values := json.loads(state)):
-            restored = self._parse_state(values)
+        restored = self._parse_state(values := json.loads(state))
+        if "ends" in values:
             self.cleared.rewind(self._list_marks(restored), restored.set_up_files)
+        self.cleared.rewind_databases(restored.databases)
 
     def _parse_state(self, values: dict[str, Any]) -> FileState:
         values = {"call_id": self.state.call_id} | values
@@ -326,8 +330,7 @@ class FileWatcher(ScriptFiles):
         self.lost_rows.end_step()
         self.set_up_files.end_step()
         self.cleared.set_aside()
-        if self._restored is not None:
-            self.cleared.discard_last_versions()
+        self.cleared.discard_last_versions()
 
     @override
     def flush_shared_logs(self) -> None:
@@ -348,7 +351,8 @@ class FileWatcher(ScriptFiles):
         for path in self.state.open_logs:
             self.prepare_update(path, Change.APPENDED)
         self._history.flush()
-        return json.dumps(asdict(replace(self.state, saved=dict(self.state.saved))))  # Another thread may save.
+        state = asdict(replace(self.state, saved=dict(self.state.saved), databases={}))  # Another thread may save.
+        return json.dumps(state | {"databases": self.cleared.capture_databases() or {}})
 
     @override
     def describe_set_up_obstacle(self) -> str:
