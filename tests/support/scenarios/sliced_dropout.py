@@ -22,6 +22,7 @@ CONFIGS = {
     "checkpointing": StrategyConfig(parallelism=Parallelism(tensor=2), activation_checkpointing=True),
     "sequence": StrategyConfig(parallelism=Parallelism(tensor=2, sequence=True)),
     "pipeline": StrategyConfig(parallelism=Parallelism(tensor=2, stages=2)),
+    "chain": StrategyConfig(parallelism=Parallelism(tensor=2, stages=2)),
 }
 _draws: dict[str, list[Any]] = defaultdict(list)
 
@@ -50,6 +51,17 @@ class Block(nn.Module):
         return mask * values
 
 
+class Drop(Block):
+    """A layer of a chain that has only the dropout of one region."""
+
+    def __init__(self, region: str) -> None:
+        nn.Module.__init__(self)
+        self.dropout, self.region = nn.Dropout(0.5), region
+
+    def forward(self, x: Tensor) -> Tensor:
+        return self._drop(self.region, x)
+
+
 def record_draws(join_group: JoinGroup, names: Sequence[str]) -> dict[str, dict[str, Any]]:
     """Train two steps for "late", "lora" or a key of `CONFIGS`, and return the draws and the weights."""
     return {name: _train(join_group, name) for name in names}
@@ -58,6 +70,11 @@ def record_draws(join_group: JoinGroup, names: Sequence[str]) -> dict[str, dict[
 def _train(join_group: JoinGroup, name: str) -> dict[str, Any]:
     torch.manual_seed(0)
     model = nn.Sequential(*(Block(drops_late=name == "late") for _ in range(2)))
+    plan = {"*.up": "colwise", "*.down": "rowwise"}
+    if name == "chain":
+        pairs = ([nn.Linear(8, 16), Drop("features"), nn.Linear(16, 8), Drop("residual")] for _ in range(2))
+        model = nn.Sequential(*(layer for pair in pairs for layer in pair))
+        plan = {"0": "colwise", "2": "rowwise", "4": "colwise", "6": "rowwise"}
     if name == "lora":
         from peft import LoraConfig, inject_adapter_in_model
 
@@ -69,7 +86,7 @@ def _train(join_group: JoinGroup, name: str) -> dict[str, Any]:
         optimizer=torch.optim.SGD,
         batch_size=4,
         steps=2,
-        tensor_plan={"*.up": "colwise", "*.down": "rowwise"},
+        tensor_plan=plan,
     )
     trainer = RankTrainer(join_group, CONFIGS.get(name, CONFIGS["tensor"]), task)
     strategy = trainer.strategy

@@ -11,7 +11,8 @@ sets the generator back before it repeats a block, and each step and each pipeli
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from typing import Any
 
 import torch
@@ -77,6 +78,14 @@ class SliceRandomness:
                 return forward(*args, **kwargs)
 
         block.forward = forward_with_own_draws
+
+    @contextmanager
+    def keep_region(self) -> Iterator[None]:
+        """Let the block set a shared seed, as a pipeline does between its layers, also inside a pair."""
+        was_sharded = self.is_enabled and self._switch(False)
+        yield
+        if was_sharded:
+            self._switch(True)
 
     def _enter(self, *_: object) -> None:
         if self.is_enabled:

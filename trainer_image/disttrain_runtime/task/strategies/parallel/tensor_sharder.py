@@ -83,6 +83,7 @@ class TensorSharder:
 
     Attributes:
         plan: The layers to shard.
+        randomness: Gives each rank its own random numbers for its slices.
         is_gathering: Whether the layers of a pair exchange all features. A guessed plan does until it is verified.
         draws_in_slices: Whether `verify` has found random numbers in the sharded activations of any rank.
 
@@ -94,7 +95,7 @@ class TensorSharder:
 
     def __init__(self, task: Task, options: Parallelism) -> None:
         self._ranks = options.tensor
-        self._randomness = SliceRandomness()
+        self.randomness = SliceRandomness()
         self._is_sequence_parallel = options.sequence
         can_shard_tied = options.stages == 1 and not options.sequence
         self.plan = resolve_tensor_plan(task.model, task.tensor_plan, options.tensor, can_shard_tied=can_shard_tied)
@@ -117,7 +118,7 @@ class TensorSharder:
         styles = {name: style for name, style in self.plan.styles.items() if is_within(name, within)}
         layers = {model.get_submodule(name): style for name, style in styles.items()}
         self._mesh = mesh
-        randomness = self._randomness
+        randomness = self.randomness
         randomness.follow_pairs(model, styles, mesh)
         if self._is_sequence_parallel:
             chain = [(name, layer) for name, layer in get_layer_chain(model) if is_within(name, within)]
@@ -218,7 +219,7 @@ class TensorSharder:
 
     def _separate_random_numbers(self, shard: ModelShard, precision: Precision, parts: Sequence[TrialPart]) -> _Finding:
         """Give each slice its own random numbers if the model draws any there, and check the result. Collective."""
-        randomness = self._randomness
+        randomness = self.randomness
         run = partial(run_trial_pass, shard, precision, parts, training=True, has_dropout=True)
         replicated: list[Tensor] = []
         sliced_styles = (ROW, SUMMED_GRADIENTS, COLUMN) if self._is_sequence_parallel else (ROW, SUMMED_GRADIENTS)

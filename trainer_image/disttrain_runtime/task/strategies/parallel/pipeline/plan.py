@@ -311,7 +311,7 @@ class Pipeline(ShardedPlan):
             # A layer without parameters saves little, and may change the input that the recomputation needs.
             layers = map(root.get_submodule, all_names)
             apply_activation_checkpointing([layer for layer in layers if list(layer.parameters())])
-        runner = SegmentRunner(root, self._layers, self.device)
+        runner = SegmentRunner(root, self._layers, self.device, self.tensor_sharder and self.tensor_sharder.randomness)
         self.chunks = {
             index: VirtualStage(list(map(root.get_submodule, names[index])), runner, self.precision)
             for index in indices

@@ -11,7 +11,7 @@ from __future__ import annotations
 import math
 from bisect import bisect_left
 from collections.abc import Callable, Collection, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager, nullcontext, suppress
 from dataclasses import dataclass
 from typing import Any
 
@@ -31,6 +31,7 @@ from disttrain_runtime.task.strategies.parallel.pipeline.trace import (
     clone_inputs,
     make_order_error,
 )
+from disttrain_runtime.task.strategies.parallel.slice_rng import SliceRandomness
 from disttrain_runtime.torch_compat.modules import TENSOR_TABLES
 from disttrain_runtime.torch_compat.pytree import tree_leaves, tree_unflatten
 
@@ -80,7 +81,10 @@ class _EndOfSegment(BaseException):
 class SegmentRunner:
     """Runs segments on a model whose tensors of other stages are on the meta device."""
 
-    def __init__(self, model: nn.Module, layers: Layers, device: torch.device) -> None:
+    def __init__(
+        self, model: nn.Module, layers: Layers, device: torch.device, slices: SliceRandomness | None = None
+    ) -> None:
+        self._keep_region = slices.keep_region if slices is not None else nullcontext
         self._model = model
         self._layers = layers
         self._device = device
@@ -107,7 +111,8 @@ class SegmentRunner:
         value = self._replay(segment, first - 1, values) if first else clone_inputs(inputs)
         for index, layer in enumerate(self._chain[first:end], first):
             if self._model.training:
-                reseed_torch(extend_key(key, index))
+                with self._keep_region() if index > first else nullcontext():  # No pair spans two stages.
+                    reseed_torch(extend_key(key, index))
             value = call_model(layer, value)
         if end is not None:
             _collect(segment, end - 1, value, values, copy=False)
@@ -127,7 +132,8 @@ class SegmentRunner:
                 outputs = layer(*args, **kwargs)
                 _collect(segment, position, outputs, values, copy=True)
             # The outer code that follows must draw the same numbers on every stage.
-            reseed(key, RngStream.MODEL, calls[position].index + 1, 0)
+            with self._keep_region():
+                reseed(key, RngStream.MODEL, calls[position].index + 1, 0)
             position += 1
             if position == segment.end:
                 raise _EndOfSegment
