@@ -42,4 +42,6 @@ def _is_older(observed: ObservedJob, pod: Pod, newest: Pod) -> bool:
         return False
     running = find(observed.job.status.conditions, ConditionType.RUNNING)
     precedes_start = running is not None and pod.created is not None and pod.created < running.since
+    # The condition keeps its time across restarts that fail before the first step.
+    precedes_start |= pod.incarnation < observed.job.status.incarnation
     return precedes_start or pod.runtime_image != newest.runtime_image

@@ -29,7 +29,8 @@ OLD, NEW, REBUILT = ("a", "operator:1"), ("b", "operator:2"), ("b", "operator:1"
 
 def pod(index: int, build: Build, created: int = 0, **report: Any) -> Pod:
     reported = make_report(runtime_digest=build[0], **{"state": AgentState.IDLE, **report})
-    return make_pod(index, reported, uid=f"{index}@{created}", runtime_image=build[1], created=later(created))
+    fields = {"uid": f"{index}@{created}", "runtime_image": build[1], "incarnation": 1 + (created > 20)}
+    return make_pod(index, reported, created=later(created), **fields)
 
 
 def starts_ranks(decision: Plan) -> bool:
@@ -115,6 +116,12 @@ def test_pods_of_0_7_are_replaced_before_another_source(status: Any, source: Sta
     assert decision.events[0].reason == "VersionChanged"
     assignments = get_assignments(job.plan(40, pod(0, NEW, 31), pod(1, NEW, 31))).values()
     assert [each.membership.source for each in assignments] == [source] * 2 and job.status.recoveries == 1
+
+
+def test_pods_of_0_7_that_were_created_for_an_earlier_restart_are_replaced() -> None:
+    job, _ = restart_pods_of_0_7(snapshot_use=SnapshotUse.REJECTED, incarnation=3)
+    job.plan(40, *(pod(index, OLD, 31, version=VERSION_0_7, incarnation=3) for index in range(2)))
+    assert job.status.replacing == ("0@31", "1@31")
 
 
 def test_pods_of_0_7_that_have_started_from_another_source_stay() -> None:
