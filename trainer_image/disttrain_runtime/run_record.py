@@ -22,7 +22,7 @@ from disttrain_runtime.system.hashing import hash_description, seal_hashes
 MAX_RECORD_BYTES = 8 * 1024 * 1024
 """Larger than any record that a valid spec can produce."""
 REVISION_SEPARATOR = "#"
-_CONCEALED = re.compile(r"#[0-9a-f]{16}:[0-9a-f]{16}$")
+_CONCEALED = re.compile(r"(?<=#)[0-9a-f]{16}::?[0-9a-f]{16}$")
 _INPUTS = "spec.inputs"
 """A new field would change the digests of the records that checkpoints hold."""
 _MAX_VALUE_CHARS = 90
@@ -109,7 +109,9 @@ def _conceal(record: RunRecord, job_uid: str) -> RunRecord:
     option = record.entrypoint.rpartition(" ")[2]  # Its value may be the first of the arguments.
     redacted = [redact_text(record.entrypoint), *redact_arguments([option, *record.args])[1:]]
     entrypoint, *args = (
-        word if word == text or _CONCEALED.search(word) else f"{text}#{seal_hashes(hash_description(word), job_uid)}"
+        _CONCEALED.sub(lambda match: seal_hashes(match[0], job_uid), word)
+        if word == text or _CONCEALED.search(word)
+        else f"{text}#{seal_hashes(hash_description(word), job_uid)}"
         for word, text in zip(words, redacted, strict=True)
     )
     return replace(record, entrypoint=entrypoint, args=tuple(args))

@@ -56,6 +56,7 @@ def test_no_secret_is_stored_or_reported(tmp_path: Path, client: str) -> None:
     # What the script prints goes to the terminal, as under torchrun.
     own_lines = [line for line in run.log.splitlines() if not line.startswith("[rank") or "] disttrain:" in line]
     outputs |= {"the status": json.dumps(status).encode(), "the terminal": "\n".join(own_lines).encode()}
+    outputs["the events"] = json.dumps(run.events).encode()
     found = [
         (kind, name)
         for kind, secret in secrets.items()

@@ -3,9 +3,9 @@
 A later job may have nothing but the job's folder, so whatever it can compare, a reader of that folder can test guesses
 against. A key that is kept elsewhere would prevent that, but a job that lacks it could not recognize its own training.
 So credentials, which do not define a training, are removed before a string is hashed. All other hashes are stored only
-under a key that differs from job to job and is stored with them, which defeats tables of precomputed hashes.
+as a password would be, with a salt that differs from job to job and with a function that makes each guess slow.
 
-A process compares plain hashes. `seal_hashes` keys them for a file, and `open_hashes` finds the process's own in one.
+A process compares plain hashes. `seal_hashes` salts them for a file, and `open_hashes` finds the process's own in one.
 """
 
 from __future__ import annotations
@@ -22,7 +22,12 @@ from disttrain_contract.credentials import list_secret_values, redact_text
 from disttrain_runtime.system.redaction import list_secrets
 
 _PLAIN = re.compile(r"[0-9a-f]{16}")
-_SEALED = re.compile(r"([0-9a-f]{16}):[0-9a-f]{16}")
+_SALTED = re.compile(r"([0-9a-f]{16}):[0-9a-f]{16}")
+_SLOW = re.compile(r"([0-9a-f]{16})::[0-9a-f]{16}")
+_ITERATIONS = 10_000
+"""Each start hashes up to a thousand strings, so one may take only a few milliseconds."""
+_CODE = frozenset({"modules", "loops"})
+"""The tables of a record that hold digests of code. There are many, and a guess would have to be a whole file."""
 _NUMBERS = frozenset({"hyperparameters", "numbers"})
 """The tables of a record that hold numbers as text. One with 16 digits must not be taken for a hash."""
 _aliases: dict[str, str] = {}
@@ -60,9 +65,10 @@ def add_alias(earlier: str, current: str) -> None:
 
 
 def seal_hashes(record: Any, job_uid: str) -> Any:
-    """Return a JSON value in which each result of `hash_description` is keyed, and has its key before a colon."""
+    """Return a JSON value in which each result of `hash_description` is hashed again, after its salt and colons."""
     key = hash_description(["key", job_uid])
-    return _map_strings(record, lambda text: _seal(text, key) if _PLAIN.fullmatch(text) else text)
+    salted = _map_strings(record, lambda text: _seal(text, key) if _PLAIN.fullmatch(text) else text)
+    return _map_strings(salted, lambda text: _slow_down(text) if _SALTED.fullmatch(text) else text, _NUMBERS | _CODE)
 
 
 def list_hashes(record: Any) -> frozenset[str]:
@@ -71,19 +77,28 @@ def list_hashes(record: Any) -> frozenset[str]:
 
 
 def open_hashes(record: Any, known: frozenset[str]) -> Any:
-    """Invert `seal_hashes` for the `known` hashes. The others stay keyed, and so differ from all of those.
+    """Invert `seal_hashes` for the `known` hashes. The others stay sealed, and so differ from all of those.
 
     The plain hashes of 0.7.0 and earlier are accepted too.
     """
     current = _aliases | {digest: digest for digest in known}
-    keys = {match[1] for match in map(_SEALED.fullmatch, _list_strings(record)) if match}
-    current |= {_seal(digest, key): current[digest] for key in keys for digest in current}
+    texts = set(_list_strings(record))
+    keys, slow_keys = ({match[1] for match in map(form.fullmatch, texts) if match} for form in (_SALTED, _SLOW))
+    salted = {_seal(digest, key): current[digest] for key in keys | slow_keys for digest in current}
+    others = (text for text in salted.keys() - texts if text.partition(":")[0] in slow_keys)
+    current |= salted | {_slow_down(text): salted[text] for text in others}
     return _map_strings(record, lambda text: current.get(text, text))
 
 
 @lru_cache(maxsize=16384)  # The records of a sweep are read before each of its calls.
 def _seal(digest: str, key: str) -> str:
     return f"{key}:{hmac.digest(key.encode(), digest.encode(), 'sha256').hex()[:16]}"
+
+
+@lru_cache(maxsize=16384)
+def _slow_down(salted: str) -> str:
+    key, _, digest = salted.partition(":")
+    return f"{key}::{hashlib.pbkdf2_hmac('sha256', digest.encode(), key.encode(), _ITERATIONS).hex()[:16]}"
 
 
 def _list_strings(value: Any) -> Iterator[str]:
@@ -94,12 +109,12 @@ def _list_strings(value: Any) -> Iterator[str]:
             yield from _list_strings(item)
 
 
-def _map_strings(value: Any, convert: Callable[[str], str]) -> Any:
+def _map_strings(value: Any, convert: Callable[[str], str], skipped: frozenset[str] = _NUMBERS) -> Any:
     if isinstance(value, str):
         return convert(value)
     if isinstance(value, Mapping):
         return {
-            key: item if key in _NUMBERS and isinstance(item, Mapping) else _map_strings(item, convert)
+            key: item if key in skipped and isinstance(item, Mapping) else _map_strings(item, convert, skipped)
             for key, item in value.items()
         }
-    return [_map_strings(item, convert) for item in value] if isinstance(value, list | tuple) else value
+    return [_map_strings(item, convert, skipped) for item in value] if isinstance(value, list | tuple) else value

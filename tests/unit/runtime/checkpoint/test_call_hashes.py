@@ -16,6 +16,7 @@ from disttrain_runtime.checkpoint.framework.calls import decode_call
 from disttrain_runtime.config import JobIdentity, RankInfo, WorkerConfig
 from disttrain_runtime.errors import RunChangedError
 from disttrain_runtime.rank.reporting import Reporter
+from disttrain_runtime.system import hashing
 from disttrain_runtime.system.hashing import hash_description, list_hashes, open_hashes, seal_hashes
 
 pytestmark = pytest.mark.torch
@@ -51,6 +52,16 @@ def test_hashes_differ_between_jobs_and_open_only_for_their_values() -> None:
     assert seal_hashes(first, "second") == first
     assert open_hashes(first, list_hashes(record["a"])) == record | {"b": first["b"]}
     assert first["b"] != record["b"]
+
+
+def test_each_guess_of_a_string_needs_the_slow_hash(monkeypatch: pytest.MonkeyPatch) -> None:
+    record = {"word": hash_description("summer2024"), "modules": {"a": hash_description("code")}}
+    sealed = seal_hashes(record, "job")
+    quick = {"word": seal_hashes({"modules": record}, "job")["modules"]["word"]}
+    assert seal_hashes(quick, "job")["word"] == sealed["word"] != quick["word"]
+    assert open_hashes(sealed | quick, list_hashes(record)) == open_hashes(sealed, list_hashes(record)) == record
+    monkeypatch.setattr(hashing, "_slow_down", str)
+    assert open_hashes(sealed, list_hashes(record)) == record | {"word": sealed["word"]}
 
 
 @pytest.mark.parametrize(

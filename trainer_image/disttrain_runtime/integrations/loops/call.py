@@ -165,7 +165,7 @@ class LoopCall(LoopClient):
             elif own_step:
                 session.checks.add_unchecked(_OWN_RESUME)
             return
-        position = LoopPosition.decode(to_bytes(saved["loops"]))
+        position = LoopPosition.decode(to_bytes(saved["loops"]), self._entry)
         self._origin = _Origin.RESULT if position.is_result else _Origin.SYNC_POINT
         self._updates.calls_per_step = position.calls_per_step
         self._resume = Resume(

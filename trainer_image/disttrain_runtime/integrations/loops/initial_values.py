@@ -16,6 +16,7 @@ tracker's checksums.
 
 from __future__ import annotations
 
+import hmac
 import json
 import os
 import re
@@ -27,20 +28,32 @@ from functools import partial
 from types import FrameType, SimpleNamespace
 from typing import Any
 
+from typing_extensions import override
+
 from disttrain_contract import env
 from disttrain_runtime.recovery.tracking.graph import MISSING, Scope
 from disttrain_runtime.recovery.tracking.kinds import Kind, classify, replace_items
 from disttrain_runtime.recovery.tracking.tracker import build_graph
-from disttrain_runtime.system.hashing import TextHasher, hash_description, list_hashes, open_hashes, seal_hashes
+from disttrain_runtime.system.hashing import TextHasher, hash_description
 from disttrain_runtime.training_calls.frames import convert_to_scalar, read_frame, write_frame
 from disttrain_runtime.training_calls.loop_common.roots import LoopObjects
 
 _OBJECT, _PATH, _OF_PROCESS, _ABSENT = "object", "path", "process", "absent"
+_HASH = re.compile(r"[0-9a-f:]{16,}")
 _MAX_TUPLE_ITEMS = 16
 _MAX_SET_UP_SECONDS = 3600
 _NAME_OF_PROCESS = re.compile(r"(^|_)(pid|port|fd|fileno|handle|ptr)$", re.IGNORECASE)
 _MAX_INDEX = 1 << 32
 """A larger key is probably an address."""
+
+
+class _SecretHasher(TextHasher):
+    """Keys the hashes with the job's secret, so that a reader of a checkpoint cannot test guesses of a password."""
+
+    @override
+    def __call__(self, text: str, name: str = "") -> str:
+        key = os.environ.get(env.JOB_SECRET) or os.environ.get(env.PREFIX + "JOB_UID", "")
+        return hmac.digest(key.encode(), f"initial value {super().__call__(text, name)}".encode(), "sha256").hex()[:16]
 
 
 @dataclass(frozen=True, slots=True)
@@ -59,9 +72,9 @@ class _Table:
 
 def record_values(frame: FrameType, objects: LoopObjects) -> bytes:
     """Return the numbers and the hashes of the texts that a loop can reach, before it starts."""
-    hash_text = TextHasher(frame.f_globals)
+    hash_text = _SecretHasher(frame.f_globals)
     tables = {table.path: table.describe(hash_text) for table in _list_tables(frame, objects)}
-    return zlib.compress(json.dumps(seal_hashes(tables, os.environ.get(env.PREFIX + "JOB_UID", ""))).encode(), 1)
+    return zlib.compress(json.dumps({"": hash_text(""), **tables}).encode(), 1)
 
 
 def restore_values(frame: FrameType, objects: LoopObjects, record: bytes) -> Callable[[], list[str]]:
@@ -70,10 +83,9 @@ def restore_values(frame: FrameType, objects: LoopObjects, record: bytes) -> Cal
     Returns:
         A function that names the values that differ from the record, and were neither put back nor loaded since.
     """
-    hash_text = TextHasher(frame.f_globals)
+    hash_text = _SecretHasher(frame.f_globals)
     tables = list(_list_tables(frame, objects))
-    known = list_hashes([table.describe(hash_text) for table in tables])
-    recorded = open_hashes(json.loads(zlib.decompress(record)), known)
+    recorded = _decode_record(record, hash_text)
     remaining: list[tuple[_Table, dict[str, Any], dict[str, Any]]] = []
     resized: list[tuple[_Table, int]] = []
     for table in tables:
@@ -102,6 +114,14 @@ def restore_values(frame: FrameType, objects: LoopObjects, record: bytes) -> Cal
         return names
 
     return list_remaining
+
+
+def _decode_record(record: bytes, hash_text: TextHasher) -> dict[str, Any]:
+    recorded: dict[str, Any] = json.loads(zlib.decompress(record))
+    if recorded.pop("", "") != hash_text(""):  # Another job's texts cannot be compared.
+        for old in filter(lambda each: isinstance(each, dict), recorded.values()):
+            old.update({key: _PATH for key, value in old.items() if isinstance(value, str) and _HASH.fullmatch(value)})
+    return recorded
 
 
 def _describe_items(table: _Table, hash_text: TextHasher) -> dict[str, Any]:

@@ -209,11 +209,11 @@ class LoopPosition:
     outputs: OutputPosition | None = None
 
     @staticmethod
-    def decode(data: bytes) -> LoopPosition:
-        """Invert `files.encode_position`.
+    def decode(data: bytes, own: LoopEntry) -> LoopPosition:
+        """Invert `files.encode_position`, for a comparison with the entry of this process.
 
         Raises:
             ForeignCheckpointError: The position has another kind.
             StateVersionError: The position has another version.
         """
-        return files.build_position(LoopPosition, data, kind=KIND, version=VERSION)
+        return files.build_position(LoopPosition, data, own, kind=KIND, version=VERSION)

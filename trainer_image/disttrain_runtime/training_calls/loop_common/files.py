@@ -10,6 +10,7 @@ A checkpoint of a loop with two ranks has these files besides the files of the s
 from __future__ import annotations
 
 import json
+import os
 from dataclasses import fields
 from pathlib import Path
 from typing import Any, TypeVar
@@ -17,11 +18,14 @@ from typing import Any, TypeVar
 import safetensors.torch
 from torch import Tensor
 
+from disttrain_contract import env
 from disttrain_contract.decode import build
 from disttrain_contract.loop_shards import SHARD_WEIGHTS
+from disttrain_runtime.checkpoint.framework.calls import LoopEntry
 from disttrain_runtime.errors import ForeignCheckpointError
 from disttrain_runtime.recovery.rank_state import join_parts, split_parts
 from disttrain_runtime.serialization.records import check_version
+from disttrain_runtime.system.hashing import list_hashes, open_hashes, seal_hashes
 from disttrain_runtime.system.wording import choose_wording
 
 T = TypeVar("T")
@@ -39,10 +43,18 @@ def encode_position(position: object) -> bytes:
     def convert(value: Any) -> dict[str, Any]:
         if isinstance(value, bytes):
             return {_BYTES: parts.setdefault(value, len(parts))}
-        return {field.name: getattr(value, field.name) for field in fields(value)}
+        values = {field.name: getattr(value, field.name) for field in fields(value)}
+        if isinstance(value, LoopEntry):
+            values |= seal_hashes(_select_text_hashes(values), os.environ.get(env.PREFIX + "JOB_UID", ""))
+        return values
 
     text = json.dumps(position, default=convert)
     return join_parts(*parts, text.encode())
+
+
+def _select_text_hashes(entry: dict[str, Any]) -> dict[str, Any]:
+    """Return the fields of a `LoopEntry` that have hashes of the script's strings, which may be secrets."""
+    return {name: entry[name] for name in ("texts", "arguments")}
 
 
 def decode_position(data: bytes) -> dict[str, Any]:
@@ -52,8 +64,10 @@ def decode_position(data: bytes) -> dict[str, Any]:
     return position
 
 
-def build_position(cls: type[T], data: bytes, *, kind: str, version: int) -> T:
-    """Invert `encode_position` for a dataclass with the fields `kind` and `version`.
+def build_position(cls: type[T], data: bytes, own: LoopEntry, *, kind: str, version: int) -> T:
+    """Invert `encode_position` for a dataclass with the fields `kind`, `version` and `entry`.
+
+    That entry can be compared only with `own`.
 
     Raises:
         ForeignCheckpointError: The position has another kind. The job fails, and its state is kept.
@@ -68,6 +82,7 @@ def build_position(cls: type[T], data: bytes, *, kind: str, version: int) -> T:
             f"the loop as before, or run the job with {fresh} to start from step 0"
         )
     check_version("the position of the loop", position, version)
+    position["entry"] |= open_hashes(_select_text_hashes(position["entry"]), list_hashes([own.texts, own.arguments]))
     return build(cls, position, is_trusted=True)
 
 

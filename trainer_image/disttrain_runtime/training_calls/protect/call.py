@@ -203,7 +203,9 @@ class ProtectCall(LoopClient):
             if (position := session.read_position()) is not None:
                 self._restore(
                     start,
-                    files.build_position(BlockPosition, to_bytes(position["loops"]), kind=_KIND, version=_VERSION),
+                    files.build_position(
+                        BlockPosition, to_bytes(position["loops"]), self._entry, kind=_KIND, version=_VERSION
+                    ),
                     given,
                 )
             self._start_step = self._synced_step = session.step

@@ -8,6 +8,7 @@ from types import SimpleNamespace
 import pytest
 import torch
 
+from disttrain_contract import env
 from disttrain_runtime.integrations.loops.initial_values import record_values, restore_values
 from disttrain_runtime.training_calls.loop_common.roots import find_objects
 
@@ -45,3 +46,12 @@ def test_text_is_named_unless_it_is_loaded():
     assert list_remaining() == ["enter_loop.state.phase"]
     state["phase"] = "stable"
     assert list_remaining() == []
+
+
+def test_text_is_compared_only_with_the_secret_of_its_job(monkeypatch):
+    records = []
+    for secret in ("first", "second"):
+        monkeypatch.setenv(env.JOB_SECRET, secret)
+        records.append(enter_loop(0, {"phase": "warm-up"})[0])
+    assert records[0] != records[1]
+    assert [len(enter_loop(0, {"phase": "decay"}, record)[0]()) for record in records] == [0, 1]

@@ -19,6 +19,7 @@ from disttrain_runtime.integrations.loops.position import (
     QueuePosition,
     SourcePositions,
 )
+from disttrain_runtime.system.hashing import hash_description
 from disttrain_runtime.training_calls.loop_common.files import encode_position
 
 pytestmark = pytest.mark.torch
@@ -34,7 +35,7 @@ POSITION = LoopPosition(
         is_repeated=False,
         arguments="",
         numbers={"epochs": "3"},
-        texts={},
+        texts={"code": hash_description("summer2024")},
         hyperparameters={},
         schedule="",
         data=1,
@@ -52,7 +53,8 @@ POSITION = LoopPosition(
 
 
 def test_round_trip():
-    assert LoopPosition.decode(encode_position(POSITION)) == POSITION
+    assert LoopPosition.decode(encode_position(POSITION), POSITION.entry) == POSITION
+    assert hash_description("summer2024").encode() not in encode_position(POSITION)
 
 
 @pytest.mark.parametrize(
@@ -65,4 +67,4 @@ def test_round_trip():
 )
 def test_other_format_is_refused(saved, message):
     with pytest.raises((ForeignCheckpointError, StateVersionError), match=message):
-        LoopPosition.decode(encode_position(saved))
+        LoopPosition.decode(encode_position(saved), POSITION.entry)
