@@ -20,7 +20,7 @@ settings = {"dropout": 0.1, "name": "first", "word": "first", "folder": "out/202
 with open("settings.json") as file:
     settings |= json.load(file) | json.loads(os.environ["DRAWN"])
 if "library" in settings:
-    sys.modules[settings["library"]] = type(sys)(settings["library"])
+    library = sys.modules[settings["library"]] = type(sys)(settings["library"])
 STEPS = 12
 torch.manual_seed(0)
 rows = torch.randn(96, 4)

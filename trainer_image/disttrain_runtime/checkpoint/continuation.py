@@ -10,14 +10,14 @@ from __future__ import annotations
 import json
 import math
 import re
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from dataclasses import asdict, dataclass, field, replace
 from enum import Enum
 from pathlib import PurePath
 
 import xxhash
 
-from disttrain_runtime.rank.input_files import Inputs, explain_settings
+from disttrain_runtime.rank.input_files import Inputs, explain_settings, list_edited_configurations
 from disttrain_runtime.run_record import REVISION_SEPARATOR, RunRecord, is_update
 from disttrain_runtime.serialization.digests import summarize_names
 
@@ -43,7 +43,11 @@ _NAMES_A_METHOD = _match_ending("(?:optim|optimizer|scheduler|loss|criterion|act
 _MAY_VARY = _match_ending("seed|samples")
 """A script may take its seed from the clock and read a folder that grows. Its training is as good with either value."""
 _LENGTH = _match_ending("epochs|max_steps")
-_OPTIMIZER = "the optimizer"
+_OPTIMIZER, LAYERS = "the optimizer", "the layers"
+_ATTRIBUTE = re.compile(r"(?:model|data)\.")
+"""Lightning's modules keep settings beside statistics and anything else."""
+_MIN_MEASURED_DIGITS = 7
+_MEASURED_TOLERANCE = 0.1
 
 
 class Decision(Enum):
@@ -57,6 +61,17 @@ class Decision(Enum):
     """Keep the state, and train as under torchrun, because the set-up has chosen another training."""
     REFUSE = "Refuse"
     """Keep the state, and fail with `RunChanged`."""
+
+
+class Chooser(str, Enum):
+    """What may give a call other settings in each start."""
+
+    NOTHING = "None"
+    """Nothing shows that the script trains more than once."""
+    LOOP = "Loop"
+    """The call is in a `for` whose variable names it, as a fold or as a trial of the script's own search."""
+    SEARCH = "Search"
+    """A library for searches drives the script, or the call is in a loop that does not name it."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -88,7 +103,8 @@ class Origin:
         hyperparameters: The result of `read_hyperparameters` for the new optimizers.
         input_files: The numbers in the modules and configuration files, which tell an edit from a drawn value.
         trained_weights: A digest of the weights of a loop whose optimizers have already stepped, or else 0.
-        may_search: Whether the call may be a trial of a search. See `CallIdentity.may_search`.
+        chooser: What may have chosen the settings of this start.
+        has_warmed_up: Whether the set-up has run an optimizer, as a search for the learning rate does.
         is_legacy: Whether this is from a state of 0.7.0 or earlier. Its `hyperparameters` are the ones that were in
             effect, which a resize may have kept from an earlier start.
     """
@@ -102,7 +118,8 @@ class Origin:
     hyperparameters: Mapping[str, str] = field(default_factory=dict)
     input_files: Inputs = field(default_factory=dict)
     trained_weights: int = 0
-    may_search: bool = True
+    chooser: Chooser = Chooser.LOOP
+    has_warmed_up: bool = False
     is_legacy: bool = False
 
     @property
@@ -124,11 +141,13 @@ class Verdict:
         decision: What the start does.
         change: A noun phrase for the difference that can reach the result, or an empty string if none is known.
         has_edited_settings: Whether edits of files explain the new settings.
+        doubt: A noun phrase for other values of which only the repeated steps can show whether they reach the result.
     """
 
     decision: Decision = Decision.CONTINUE
     change: str = ""
     has_edited_settings: bool = False
+    doubt: str = ""
 
 
 def decide_start(
@@ -159,21 +178,64 @@ def decide_start(
         decision = Decision.REFUSE if differs else Decision.CONTINUE
         if allows_changes or start.code_id != start.job_uid:  # An update asks for that too.
             decision = Decision.TAKE_SETTINGS
-    elif is_edited_job or files or (is_task and changes):
+    elif is_edited_job or (is_task and (files or changes)):
+        decision = Decision.TAKE_SETTINGS
+    elif start.chooser is Chooser.SEARCH and (drawn := _list_drawn(names, saved, start, is_explained=bool(explained))):
+        # An edit or a resize at the same time does not explain them.
+        return Verdict(decision=Decision.BEGIN_AGAIN, change=_describe_settings(drawn))
+    elif files:
         decision = Decision.TAKE_SETTINGS
     elif is_resized:  # An elastic job must not start over because it computes a setting from its size.
         decision = Decision.CONTINUE
     elif is_finished:
-        decision = Decision.BEGIN_AGAIN if names else Decision.CONTINUE
+        is_other = any(not _is_measured(name, saved, start) for name in names)
+        decision = Decision.BEGIN_AGAIN if is_other else Decision.CONTINUE
     else:
-        # These go unreported, so that the repeated steps show it if one of them does reach the result.
-        names = [name for name in names if _NAMES_A_METHOD.search(name) or not _MAY_BE_GENERATED.search(name)]
-        # Without a search, another word or whole number has been generated, or edited in a configuration file.
-        chosen = [name for name in names if start.may_search or name in fractions or name == _OPTIMIZER]
-        decision = Decision.CONTINUE if all(_may_vary(name, start) for name in chosen) else Decision.BEGIN_AGAIN
-    names += filter(_OF_THE_NODE.search, changes)  # Other loader workers draw other random numbers.
-    change = _describe_change(files, names, is_updated=is_update(saved.code_id, start.code_id))
+        return _decide_unexplained(names, fractions, saved, start)
+    change = _describe_change(
+        files, names + _list_node_settings(saved, start), is_updated=is_update(saved.code_id, start.code_id)
+    )
     return Verdict(decision=decision, change=change, has_edited_settings=bool(explained))
+
+
+def _decide_unexplained(names: list[str], fractions: Collection[str], saved: Origin, start: Origin) -> Verdict:
+    """Decide about the restart of an unfinished call whose code, ranks and numbers in files have not changed."""
+    drawn = _list_drawn(names, saved, start, is_explained=False)
+    files: list[str] = []
+    doubts: list[str] = []
+    if edited := list_edited_configurations(saved.input_files, start.input_files):
+        files = [PurePath(path).name for path in edited if any(name not in fractions for name in drawn)]
+        drawn = [name for name in drawn if name in fractions or name == _OPTIMIZER]
+    if start.chooser is Chooser.NOTHING:  # These may as well have been generated or measured.
+        doubts = [name for name in drawn if _ATTRIBUTE.match(name) or name not in (*fractions, _OPTIMIZER, LAYERS)]
+    if drawn != doubts:
+        return Verdict(decision=Decision.BEGIN_AGAIN, change=_describe_settings(drawn))
+    others = [name for name in names if _may_reach_result(name) and name not in doubts]
+    change = _describe_change(files, others + _list_node_settings(saved, start), is_updated=False)
+    return Verdict(change=change, doubt=_describe_settings(doubts))
+
+
+def _list_node_settings(saved: Origin, start: Origin) -> list[str]:
+    """They are reported, because other loader workers draw other random numbers."""
+    return list(filter(_OF_THE_NODE.search, _list_changes(saved, start)))
+
+
+def _may_reach_result(name: str) -> bool:
+    """The others go unreported, so that the repeated steps show it if one of them does."""
+    return bool(_NAMES_A_METHOD.search(name) or not _MAY_BE_GENERATED.search(name))
+
+
+def _list_drawn(names: list[str], saved: Origin, start: Origin, *, is_explained: bool) -> list[str]:
+    """Return the changed settings that may make a restart another training, given whether edits explain fractions."""
+    drawn = []
+    for name in filter(_may_reach_result, names):
+        pair = saved.all_settings.get(name, ""), start.all_settings.get(name, "")
+        is_fraction = name in start.hyperparameters or _is_fraction(*pair)
+        # A count may follow from the number of ranks in any way.
+        follows_ranks = saved.world_size != start.world_size and _parse_numbers(*pair) and not is_fraction
+        if not ((is_fraction and is_explained) or follows_ranks or _may_vary(name, saved, start)):
+            drawn.append(name)
+    return drawn
 
 
 def _describe_change(files: list[str], settings: list[str], *, is_updated: bool) -> str:
@@ -181,7 +243,11 @@ def _describe_change(files: list[str], settings: list[str], *, is_updated: bool)
         return "the update of the code"
     if files:
         return f"the edit of {summarize_names(files)}"
-    return f"settings that have changed ({summarize_names(settings)})" if settings else ""
+    return _describe_settings(settings)
+
+
+def _describe_settings(names: list[str]) -> str:
+    return f"settings that have changed ({summarize_names(names)})" if names else ""
 
 
 def list_changed_settings(saved: Origin, start: Origin) -> list[str]:
@@ -250,8 +316,16 @@ def _is_derived(old: str, new: str, saved: Origin, start: Origin) -> bool:
     return follows_size(numbers[0], numbers[1], saved.world_size / start.world_size)
 
 
-def _may_vary(name: str, start: Origin) -> bool:
-    """Return whether a restart continues with another value, although no edit of a file is known to explain it."""
-    # The whole numbers of a configuration file are not recorded, because they may be secrets.
-    has_configuration = any(not (path.endswith(".py") or file.is_own) for path, file in start.input_files.items())
-    return bool(_MAY_VARY.search(name) or (has_configuration and _LENGTH.search(name)))
+def _may_vary(name: str, saved: Origin, start: Origin) -> bool:
+    """Return whether a restart continues with another value, although no edit of a file explains it."""
+    is_own_length = start.chooser is Chooser.NOTHING and _LENGTH.search(name)  # As from the time that remains.
+    return bool(_MAY_VARY.search(name) or is_own_length or _is_measured(name, saved, start))
+
+
+def _is_measured(name: str, saved: Origin, start: Origin) -> bool:
+    """Return whether the set-up has measured a fraction again, such as a statistic of a sample or the best rate."""
+    pair = saved.all_settings.get(name, ""), start.all_settings.get(name, "")
+    if start.chooser is Chooser.SEARCH or not _is_fraction(*pair):
+        return False
+    has_many_digits = all(len(re.sub(r"e.*|\D", "", text).strip("0")) >= _MIN_MEASURED_DIGITS for text in pair)
+    return has_many_digits and (start.has_warmed_up or math.isclose(*map(float, pair), rel_tol=_MEASURED_TOLERANCE))

@@ -136,6 +136,7 @@ class CheckpointManager(ABC):
         self._history_at = 0.0
         self._logged_interval = MIN_SECONDS
         self._stalled_seconds = 0.0
+        self._result_deadline: float | None = None
         self.loss_spike: LossSpike | None = None
         self._reset_call()
 
@@ -182,6 +183,15 @@ class CheckpointManager(ABC):
     def has_volume_failed(self) -> bool:
         """Whether the last save has failed because of the volume, so that the same save may succeed later."""
         return self._has_failed and self._is_volume_error
+
+    def choose_result_deadline(self) -> float:
+        """Return the `time.monotonic` until which a result waits for the volume.
+
+        The calls of a sweep share one wait, until the volume has taken a checkpoint again.
+        """
+        if self._result_deadline is None:
+            self._result_deadline = time.monotonic() + space.get_wait_seconds()
+        return self._result_deadline
 
     def join(self, config: WorkerConfig) -> None:
         """Prepare for a training call. Drafts that were not committed are given up."""
@@ -784,7 +794,7 @@ class CheckpointManager(ABC):
         if isinstance(event, CheckpointProblem) and event.reason == "DiskFull":
             self._make_room_after_commits()
         if isinstance(event, Checkpoint):
-            self.committed_step = event.step
+            self.committed_step, self._result_deadline = event.step, None
             self._commit_seconds = event.seconds
             self._slow_seconds = max(SLOW_SAVE_SECONDS, 3 * event.seconds)
 

@@ -4,7 +4,8 @@
     rate = study.ask().suggest_float("rate", 1e-5, 1e-2)  # Another value in a restart is another trial.
 
 The inputs are the user's modules and the small configuration files that the set-up reads. Only their floating-point
-literals are recorded, because the record reaches checkpoints and buckets, where a digest would give away a password.
+literals and a very short digest are recorded, because the record reaches checkpoints and buckets, where a longer digest
+would give away a password.
 """
 
 from __future__ import annotations
@@ -19,6 +20,8 @@ from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
+
+import xxhash
 
 from disttrain_contract import env
 from disttrain_runtime.rank import script_files
@@ -46,12 +49,14 @@ class InputFile:
 
     Attributes:
         numbers: The result of `list_numbers`.
+        words: Twelve bits of a digest of a configuration file without comments, credentials and layout, if known.
         is_own: Whether the job itself may have written these contents.
         is_recent: Whether the file has changed since the process began, which may therefore have used other contents.
         is_mixed: Whether the ranks have read different numbers, as they do while a ConfigMap reaches the nodes.
     """
 
     numbers: str
+    words: str = ""
     is_own: bool = False
     is_recent: bool = False
     is_mixed: bool = False
@@ -75,6 +80,12 @@ def list_numbers(text: str) -> str:
 def list_changed_files(old: Inputs, new: Inputs) -> list[str]:
     """Return the files in which someone other than the job has changed a number."""
     return sorted(name for name in new.keys() & old if new[name].numbers != old[name].numbers and not new[name].is_own)
+
+
+def list_edited_configurations(old: Inputs, new: Inputs) -> list[str]:
+    """Return the configuration files that someone other than the job has changed in any way."""
+    known = (name for name in new.keys() & old if old[name].words and new[name].words)
+    return sorted(name for name in known if new[name].words != old[name].words and not new[name].is_own)
 
 
 def explain_settings(
@@ -152,7 +163,7 @@ def describe_inputs(modules: Iterable[str]) -> dict[str, InputFile]:
         if room < 0:
             break
         inputs[name] = file
-        if is_first_rank and file.numbers and script_files.current.may_be_own(_found[name][0]):
+        if is_first_rank and (file.numbers or file.words) and script_files.current.may_be_own(_found[name][0]):
             inputs[name] = replace(file, is_own=True)
     return inputs
 
@@ -185,8 +196,10 @@ def _describe_file(path: Path, real_path: Path) -> InputFile | None:
     process_start = read_start_time(os.getpid())
     command_start = float(os.environ.get(env.COMMAND_START, process_start))
     is_writable = not os.statvfs(real_path).f_flag & os.ST_RDONLY
+    words = " ".join(_COMMENT_OR_CREDENTIAL.sub("", text).split())
     return InputFile(
         numbers=numbers,
+        words="" if path.suffix == ".py" else xxhash.xxh3_64_hexdigest(words.encode())[:3],
         is_own=is_writable and changed_at > command_start - _CLOCK_TICK,
         is_recent=changed_at > process_start + _CLOCK_TICK,
     )

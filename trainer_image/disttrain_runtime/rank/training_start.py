@@ -18,6 +18,8 @@ class StartKind(Enum):
 
 has_stepped = False
 """Whether the latest training call has made or restored a step. What has changed before that is set-up."""
+has_warmed_up = False
+"""Whether an optimizer has stepped outside of any session, as in a search for the learning rate."""
 _listeners: list[Callable[[StartKind], object]] = []
 
 
@@ -28,6 +30,8 @@ def add_listener(listener: Callable[[StartKind], object]) -> None:
 
 def announce(kind: StartKind) -> None:
     """Call the listeners that have not been called."""
+    global has_warmed_up
+    has_warmed_up |= kind is StartKind.OBSERVED
     listeners, _listeners[:] = _listeners[:], []
     for listener in listeners:
         listener(kind)

@@ -8,16 +8,17 @@ from __future__ import annotations
 
 import json
 import os
-import sys
 from collections.abc import Callable, Mapping
 from dataclasses import asdict, replace
 from pathlib import PurePath
 
 from disttrain_contract.env import IMAGE, ResumePolicy
 from disttrain_runtime.checkpoint.continuation import Decision, Origin, Verdict, decide_start, digest_run
+from disttrain_runtime.checkpoint.framework import FrameworkCheckpoints, beginning_again
 from disttrain_runtime.checkpoint.framework.calls import CallIdentity
 from disttrain_runtime.distributed.group import Group
 from disttrain_runtime.errors import MixedSettingsError, RecoveryError
+from disttrain_runtime.rank import searches, training_start
 from disttrain_runtime.rank.input_files import InputFile, Inputs, describe_inputs, list_changed_files
 from disttrain_runtime.rank.runtime import RankRuntime
 from disttrain_runtime.recovery.client import Finished, Fresh, FromScript, Start, TrainingCall
@@ -25,11 +26,6 @@ from disttrain_runtime.recovery.lineage import decode_origin, describe_user_code
 from disttrain_runtime.recovery.tracking.records import StateRecord
 from disttrain_runtime.run_record import build_change_refusal
 from disttrain_runtime.serialization.digests import summarize_names
-
-_SEARCH_MODULES = (
-    "optuna", "ray.tune", "hyperopt", "ax", "nni", "skopt", "nevergrad", "smac", "bayes_opt", "flaml", "orion",
-    "syne_tune", "vizier",
-)  # fmt: skip
 
 
 class OriginCheck:
@@ -41,8 +37,8 @@ class OriginCheck:
         verdict: The decision of rank zero, after `decide`.
     """
 
-    def __init__(self, runtime: RankRuntime, group: Group, call: TrainingCall) -> None:
-        self._runtime = runtime
+    def __init__(self, runtime: RankRuntime, group: Group, call: TrainingCall, checkpoints: object) -> None:
+        self._runtime, self._checkpoints = runtime, checkpoints
         self._group = group
         self._is_task = call.is_task
         job = runtime.config.identity
@@ -75,8 +71,9 @@ class OriginCheck:
                 self.saved = decode_origin(record.lineage, self.origin) or replace(self.saved, code_id=record.job_uid)
             self.verdict = self._group.broadcast(self._decide_alone(start))
             if self.verdict.decision is Decision.REFUSE:
-                error = build_change_refusal(self.verdict.change, os.environ.get(IMAGE, ""))
-                self._runtime.exit_with_failure(error, None)
+                is_restart = self.saved.job_uid == self.origin.job_uid
+                build = beginning_again.build_refusal if is_restart else build_change_refusal
+                self._runtime.exit_with_failure(build(self.verdict.change, os.environ.get(IMAGE, "")), None)
             if self.verdict.decision is Decision.BEGIN_AGAIN:
                 abandon_state()
                 problem = f"the state of step {start.step} belongs to another training, because of "
@@ -101,6 +98,9 @@ class OriginCheck:
         if isinstance(start, Fresh | FromScript):  # The script has asked for this state, as it would under torchrun.
             instead = {Decision.REFUSE: Decision.TAKE_SETTINGS, Decision.BEGIN_AGAIN: Decision.CONTINUE}
             return replace(verdict, decision=instead.get(verdict.decision, verdict.decision))
+        may_refuse = verdict.decision is Decision.BEGIN_AGAIN and self._group.is_rank_zero
+        if may_refuse and isinstance(self._checkpoints, FrameworkCheckpoints) and self._checkpoints.must_keep_calls():
+            return replace(verdict, decision=Decision.REFUSE)
         return verdict
 
     def _require_complete_edit(self) -> None:
@@ -123,6 +123,8 @@ class OriginCheck:
     def report(self, step: int) -> bool:
         """Report what has changed, and return whether the steps after this one can be compared with earlier ones."""
         checks = self._runtime.checks
+        if self.verdict.doubt:
+            checks.add_unchecked(f"the effect of {self.verdict.doubt}")
         if self.verdict.change:
             checks.add_change(self.verdict.change)
             return False
@@ -137,9 +139,8 @@ class OriginCheck:
 
 def describe_program(identity: CallIdentity) -> CallIdentity:
     """Add what this process knows about the program around a call."""
-    is_repeated = bool(identity.iteration) or (identity.entry is not None and identity.entry.is_repeated)
-    has_search = any(name in sys.modules for name in _SEARCH_MODULES) or "WANDB_SWEEP_ID" in os.environ
-    return replace(identity, modules=describe_user_code(), may_search=is_repeated or has_search)
+    identity = replace(identity, has_search_library=searches.is_in_search(), has_warmed_up=training_start.has_warmed_up)
+    return replace(identity, modules=describe_user_code())
 
 
 def read_inputs(*, is_named: bool) -> Inputs:

@@ -523,13 +523,12 @@ class CheckpointSaver:
             False if a rank has received SIGTERM while the ranks were waiting for the volume.
         """
         checkpoints = self._checkpoints
-        deadline = time.monotonic() + space.get_wait_seconds()
         while True:
             write()
             self.wait()
-            remaining = deadline - time.monotonic()
             has_failed = self._group.is_rank_zero and checkpoints.has_volume_failed
             is_missing = has_failed and checkpoints.committed_step != step
+            remaining = checkpoints.choose_result_deadline() - time.monotonic() if is_missing else 0.0
             must_wait, must_stop = self._group.all_reduce_max([is_missing and remaining > 0, self._is_stopping()])
             if must_stop or not must_wait:
                 return not must_wait

@@ -216,7 +216,7 @@ class TrainingSession:
         handler = FindingHandler(runtime, group, call, snapshots, checkpoints, self._saver)
         guard = self._guard = CompletenessGuard(runtime, checkpoints)
         state.encode_lineage = guard.encode_lineage
-        self.origins = OriginCheck(runtime, group, call)
+        self.origins = OriginCheck(runtime, group, call, checkpoints)
         guard.record_origin(encode_origin(self.origins.origin))
         self._reviewer = Reviewer(runtime, group, call, state, self._repeats, self.status, handler, guard)
         test = self._test = DifferenceTest(runtime, group, self._repeats, guard)

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from disttrain_runtime.checkpoint.continuation import Decision, follows_size
+from disttrain_runtime.checkpoint.continuation import LAYERS, Decision, follows_size
 from disttrain_runtime.serialization.digests import summarize_names
 from disttrain_runtime.system.hashing import hash_description
 from disttrain_runtime.torch_compat.optimizers import scale_scheduled_rates
@@ -38,7 +38,7 @@ def describe_layers(models: Iterable[nn.Module]) -> dict[str, str]:
                 known += [] if value in known else [value]
                 kinds.append(known.index(value))
     numbers = {f"{name}[{index}]": str(value) for name, known in values.items() for index, value in enumerate(known)}
-    return {"the layers": hash_description(kinds), **numbers}
+    return {LAYERS: hash_description(kinds), **numbers}
 
 
 def read_hyperparameters(optimizers: Sequence[Optimizer]) -> dict[str, str]:

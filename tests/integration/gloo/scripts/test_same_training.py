@@ -96,6 +96,7 @@ def test_other_word_begins_again_only_in_a_search(tmp_path, search, restores):
     job._env["DRAWN"] = json.dumps({"word": "second", **search})
     assert job.run().restores == restores
     assert search or any("model.word" in each for each in job.recovery.unchecked)
+    assert search or job.recovery.repeated_steps == 2, "the steps must show whether the word reaches the result"
 
 
 @pytest.mark.parametrize(

@@ -4,7 +4,7 @@ from dataclasses import replace
 
 import pytest
 
-from disttrain_runtime.checkpoint.continuation import Decision, Module, Origin, decide_start
+from disttrain_runtime.checkpoint.continuation import Chooser, Decision, Module, Origin, decide_start
 from disttrain_runtime.rank.input_files import InputFile
 
 pytestmark = pytest.mark.torch
@@ -13,6 +13,7 @@ SETTINGS = {
     "model.rate": "0.1", "batch_size": "64", "max_epochs": "4", "seed": "1", "model.activation": "a",
     "model.run_name": "a", "model.hparams.data_dir": "a", "model.optimizer_name": "a", "warmup": "30",
     "data.num_workers": "8", "model.hparams.args.master_addr": "a", "model.gpu_name": "a", "model.git_commit": "a",
+    "model.mean": "0.48123456", "learning_rate": "0.0012345678",
 }  # fmt: skip
 SAVED = Origin(
     code_id="a",
@@ -21,10 +22,12 @@ SAVED = Origin(
     modules={"losses": Module(file="losses.py", contents="a", syntax="a")},
     settings=SETTINGS,
     hyperparameters={"lr": "0.1"},
-    input_files={"config.yaml": InputFile(numbers="0.1")},
+    input_files={"config.yaml": InputFile(numbers="0.1", words="abc")},
 )
 DECISIONS = dict(zip("CTBR", Decision, strict=True))
 NEW_RATE = {"hyperparameters": {"lr": "0.2"}}
+ALONE, SEARCH = {"chooser": Chooser.NOTHING}, {"chooser": Chooser.SEARCH}
+EDITED_WORDS = {"input_files": {"config.yaml": InputFile(numbers="0.1", words="def")}}
 
 
 def with_settings(**changes):
@@ -58,10 +61,25 @@ TABLE = {
     "drawn optimizer": ({"hyperparameters": {"lr": "0.1", "momentum": "0.9"}}, "BBTR"),
     "drawn word": (with_settings(activation="b"), "BBTR"),
     "drawn count": (with_settings(batch_size="32"), "BBTR"),
-    "word and count without a search": (with_settings(activation="b", warmup="7") | {"may_search": False}, "CBTR"),
-    "drawn rate without a search": (with_settings(rate="0.2") | {"may_search": False}, "BBTR"),
-    "drawn length": (with_settings(max_epochs="8") | {"input_files": {}}, "BBTR"),
-    "length in a configuration": (with_settings(max_epochs="8"), "CBTR"),
+    "word and count of a single call": (with_settings(activation="b", warmup="7") | ALONE, "CBTR"),
+    "attribute of a single call": (with_settings(mean="0.9") | ALONE, "CBTR"),
+    "drawn rate of a single call": (with_settings(rate="0.2") | NEW_RATE | ALONE, "BBTR"),
+    "drawn length": (with_settings(max_epochs="8"), "BBTR"),
+    "length of a single call": (with_settings(max_epochs="8") | ALONE, "CBTR"),
+    "edited count": (with_settings(warmup="7") | EDITED_WORDS, "CBTR"),
+    "edited count and a drawn rate": (with_settings(warmup="7") | EDITED_WORDS | NEW_RATE, "BBTR"),
+    "count in a generated file": (with_settings(warmup="7") | with_config("0.1", words="def", is_own=True), "BBTR"),
+    "measured statistic": (with_settings(mean="0.47987654"), "CCTR"),
+    "chosen number near the old one": (with_settings(mean="0.48"), "BBTR"),
+    "close draw of a search": (with_settings(mean="0.47987654") | SEARCH, "BBTR"),
+    "distant draw": (with_settings(learning_rate="0.0023456789"), "BBTR"),
+    "rate after a warm-up": (with_settings(learning_rate="0.0023456789") | {"has_warmed_up": True}, "CCTR"),
+    "search and an edited module": (NEW_RATE | with_module("b") | SEARCH, "BBTR"),
+    "search and an edited word": (with_settings(warmup="7") | EDITED_WORDS | SEARCH, "BBTR"),
+    "seeded search and an edited module": (with_module("b") | SEARCH, "TTTR"),
+    "seeded search and an edited rate": (NEW_RATE | with_config("0.2") | SEARCH, "TTTR"),
+    "search and a resize": ({"hyperparameters": {"lr": "0.7"}, "world_size": 4} | SEARCH, "BBTR"),
+    "seeded search and a resize": (NEW_RATE | with_settings(warmup="7") | {"world_size": 4} | SEARCH, "CCTC"),
     "edited rate": (NEW_RATE | with_settings(rate="0.2") | with_config("0.2"), "TTTR"),
     "drawn rate and an edited comment": (NEW_RATE | with_module("a"), "BBTR"),
     "drawn rate and another edited number": (NEW_RATE | with_config("0.1 0.7"), "BBTR"),
@@ -100,8 +118,16 @@ def test_decision(changes, expected):
         ("other name", ""),
         ("module", "the edit of losses.py"),
         ("edited rate", "the edit of config.yaml"),
+        ("edited count", "the edit of config.yaml"),
+        ("measured statistic", "settings that have changed (model.mean)"),
+        ("word and count of a single call", ""),
         ("seed", "settings that have changed (seed)"),
     ],
 )
 def test_restart_names_what_can_reach_the_result(kind, change):
     assert decide_start(SAVED, replace(SAVED, **TABLE[kind][0])).change == change
+
+
+def test_repeated_steps_judge_what_a_single_call_may_have_drawn():
+    verdict = decide_start(SAVED, replace(SAVED, **TABLE["word and count of a single call"][0]))
+    assert (verdict.change, verdict.doubt) == ("", "settings that have changed (model.activation, warmup)")

@@ -444,6 +444,66 @@ def test_abandoned_call_takes_the_later_ones_with_it(tmp_path):
     assert [rank.restore().step for rank in run_calls(3)] == [10, 0, 0]
 
 
+def run_stages(folder, incarnation, rate, **fields):
+    """Yield a process in each of two calls. The settings of the second do not show that it builds on the first."""
+    rank = Rank(folder, incarnation=incarnation, call=replace(CALL, settings={"rate": rate}, **fields))
+    yield rank
+    rank.begin_call(replace(CALL, model="second"))
+    yield rank
+
+
+@pytest.mark.parametrize(
+    ("rate", "fields", "seconds", "steps"),
+    [
+        ("0.12345678", {}, 601, [10, 10]),
+        ("0.12543678", {}, 601, [10, 10]),
+        ("0.2", {}, 0, [0, 0]),
+        ("0.2", {"has_search_library": True}, 601, [0, 0]),
+        ("0.2", {}, 601, None),
+    ],
+    ids=["same", "measured", "short", "search", "long"],
+)
+def test_call_that_begins_again_takes_the_later_ones_with_it(tmp_path, monkeypatch, rate, fields, seconds, steps):
+    monkeypatch.setattr(time, "time", lambda: 1e9)
+    for is_finished, rank in zip([True, False], run_stages(tmp_path, 1, "0.12345678"), strict=True):
+        rank.restore()
+        rank.save(10, is_finished=is_finished)
+    monkeypatch.setattr(time, "time", lambda: 1e9 + seconds)
+    if steps is None:
+        with pytest.raises(RunChangedError, match=r"\(rate\).* more than ten minutes"):
+            next(run_stages(tmp_path, 2, rate)).restore()
+        rate, steps = "0.12345678", [10, 10]
+    assert [rank.restore().step for rank in run_stages(tmp_path, 3, rate, **fields)] == steps
+
+
+def test_call_that_begins_again_without_a_checkpoint_is_reported(tmp_path):
+    next(run_stages(tmp_path, 1, "0.1")).restore()
+    (rank := next(run_stages(tmp_path, 2, "0.2"))).restore()
+    assert rank.events.last(Restore).skipped == (
+        "the state of call-0001: the call begins again, because of settings that have changed (rate)",
+    )
+
+
+def test_age_of_a_call_counts_from_its_first_start(tmp_path, monkeypatch):
+    monkeypatch.setattr(time, "time", lambda: 1e9)
+    start(tmp_path).save(10)
+    monkeypatch.setattr(time, "time", lambda: 1e9 + 601)
+    start(tmp_path, incarnation=2).save(20)
+    rank = start(tmp_path, incarnation=3)
+    rank.call_name = rank.find_call_name()
+    assert rank.must_keep_calls()
+
+
+def test_calls_share_one_wait_for_the_volume(tmp_path):
+    rank = start(tmp_path)
+    deadline = rank.choose_result_deadline()
+    rank.begin_call(CALL)
+    rank.restore()
+    assert rank.choose_result_deadline() == deadline
+    rank.save(10)
+    assert rank.choose_result_deadline() > deadline
+
+
 def test_next_program_with_other_settings_does_not_continue_a_failed_one(tmp_path):
     start(tmp_path).save(10)
     assert Rank(tmp_path, call=replace(CALL, settings={})).restore().path is None

@@ -1,16 +1,20 @@
 """Tests what a rank records about its origin, and what it does with the decision about a state."""
 
 import json
+import sys
 from dataclasses import replace
 from pathlib import Path
+from types import ModuleType
 from unittest.mock import Mock
 
 import pytest
 import xxhash
 
 from disttrain_runtime.checkpoint.continuation import Decision, Origin
+from disttrain_runtime.checkpoint.framework import FrameworkCheckpoints
 from disttrain_runtime.checkpoint.framework.calls import CallIdentity, flatten_settings
-from disttrain_runtime.errors import MixedSettingsError, RunChangedError
+from disttrain_runtime.errors import MixedSettingsError, RecoveryError, RunChangedError
+from disttrain_runtime.rank import searches
 from disttrain_runtime.rank.input_files import InputFile
 from disttrain_runtime.recovery import edits, lineage
 from disttrain_runtime.recovery.client import Finished, FromScript, FromSnapshot
@@ -25,13 +29,13 @@ def fail(error, _):
     raise error
 
 
-def create_check(job="a", rate="0.01", chosen_step=None, **files):
+def create_check(job="a", rate="0.01", chosen_step=None, checkpoints=None, **files):
     runtime = Mock(exit_with_failure=fail)
     runtime.config.identity = Mock(code_id=job, job_uid=job, record=None)
     runtime.config.run.checkpoint = Mock(resume="IfUnfinished", resume_from_step=chosen_step)
     identity = CallIdentity(framework="", model="", settings={}, output_dir="")
     group = Mock(world_size=1, broadcast=lambda verdict: verdict)
-    check = edits.OriginCheck(runtime, group, Mock(identity=identity, is_task=False))
+    check = edits.OriginCheck(runtime, group, Mock(identity=identity, is_task=False), checkpoints)
     check.origin = replace(check.origin, input_files=files)
     check.record_hyperparameters({"lr": rate})
     return check
@@ -87,6 +91,25 @@ def test_only_the_abandoned_steps_are_not_compared(saver, chosen_step, is_compar
     check = create_check("b", chosen_step=chosen_step)
     check.decide(save(create_check(saver)), SNAPSHOT, Mock())
     assert check.report(20) == is_compared
+
+
+@pytest.mark.parametrize(("is_long", "error"), [(False, RecoveryError), (True, RunChangedError)])
+def test_long_call_stops_instead_of_beginning_again(is_long, error):
+    checkpoints, abandon = Mock(FrameworkCheckpoints, must_keep_calls=lambda: is_long), Mock()
+    with pytest.raises(error, match=r"settings that have changed \(lr\)"):
+        create_check(rate="0.5", checkpoints=checkpoints).decide(save(create_check()), SNAPSHOT, abandon)
+    assert abandon.called != is_long
+
+
+@pytest.mark.parametrize(
+    ("source", "is_search"),
+    [("pass", False), ("import optuna", True), ("from optuna import Study; study = Study(); del Study", True)],
+)
+def test_library_shows_a_search_only_if_the_script_uses_it(monkeypatch, source, is_search):
+    monkeypatch.setitem(sys.modules, "optuna", library := ModuleType("optuna"))
+    library.Study = type("Study", (), {"__module__": "optuna.study"})
+    exec(f"{source}\nfound = ask()", variables := {"__name__": "__main__", "ask": searches.is_in_search})
+    assert variables["found"] == is_search
 
 
 def test_accepted_edit_waits_for_every_changed_file():

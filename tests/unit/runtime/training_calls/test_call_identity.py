@@ -106,6 +106,14 @@ def test_other_rate_continues_only_after_an_edit(changes, continues):
     assert bool(rate_match(record, call, allow_changes=False)) is continues
 
 
+@pytest.mark.parametrize(("words", "continues"), [("abc", False), ("def", True)])
+def test_fold_continues_with_an_edited_count(words, continues):
+    record = describe_loop(iteration="1", is_repeated=True, numbers={"epochs": "4"}, **with_file("a", "", words="abc"))
+    call = describe_loop(iteration="1", is_repeated=True, numbers={"epochs": "8"}, **with_file("a", "", words=words))
+    assert bool(rate_match(record, call, allow_changes=False)) is continues
+    assert call.identity.entry.list_changed_settings(record.identity.entry) == ["epochs"] * continues
+
+
 def test_drawn_seed_and_a_changed_file_are_the_same_run():
     old = replace(ENTRY, numbers={"seed": "1"}, **with_file("a.yaml", "0.1"))
     assert replace(ENTRY, numbers={"seed": "2"}, **with_file("a.yaml", "0.2")).is_same_run(old)

@@ -19,6 +19,7 @@ from disttrain_contract.decode import build
 from disttrain_contract.formats import LaterFormatError, encode_versioned, parse_versioned
 from disttrain_contract.paths import CALL_PREFIX
 from disttrain_runtime.checkpoint.continuation import (
+    Chooser,
     Decision,
     Module,
     Origin,
@@ -28,7 +29,7 @@ from disttrain_runtime.checkpoint.continuation import (
 )
 from disttrain_runtime.errors import ForeignCheckpointError
 from disttrain_runtime.rank.identity import join_stable_arguments, remove_times
-from disttrain_runtime.rank.input_files import Inputs, explain_settings, list_changed_files
+from disttrain_runtime.rank.input_files import Inputs, explain_settings, list_changed_files, list_edited_configurations
 from disttrain_runtime.run_record import REVISION_SEPARATOR
 from disttrain_runtime.serialization.digests import summarize_names
 from disttrain_runtime.system.hashing import TextHasher, list_hashes, open_hashes, seal_hashes
@@ -111,7 +112,12 @@ class LoopEntry:
     def is_same_run(self, old: LoopEntry) -> bool:
         """Return whether the job, the source and the number of ranks are the same, and no setting has been edited."""
         is_same = (self.run, self.source, self.world_size) == (old.run, old.source, old.world_size)
-        return is_same and not self.has_edited_settings(old)
+        has_edited_values = self.has_edited_configuration(old) and self.values != old.values
+        return is_same and not (self.has_edited_settings(old) or has_edited_values)
+
+    def has_edited_configuration(self, old: LoopEntry) -> bool:
+        """Return whether an edit of a configuration file may explain other words and whole numbers."""
+        return bool(list_edited_configurations(old.input_files, self.input_files))
 
     def has_edited_settings(self, old: LoopEntry) -> bool:
         """Return whether this is the same call with other hyperparameters, all of which edits of files explain."""
@@ -156,6 +162,8 @@ class LoopEntry:
             return self.callers == old.callers or self.source != old.source
         if self.callers != old.callers:
             return False
+        if self.has_edited_configuration(old):
+            return True
         has_same_numbers = all(old.numbers.get(name, value) == value for name, value in self.numbers.items())
         return not (self.is_repeated or old.is_repeated) or (has_same_numbers and self.arguments == old.arguments)
 
@@ -190,8 +198,20 @@ class CallIdentity:
     """The result of `describe_layers`. A loop has it in `entry`."""
     modules: Mapping[str, Module] = field(default_factory=dict, compare=False, repr=False)
     """The result of `describe_user_code`, which the session adds."""
-    may_search: bool = field(default=True, compare=False, repr=False)
-    """Whether a loop around the call or a library may choose its settings. The session sets it too."""
+    is_named: bool = field(default=True, compare=False, repr=False)
+    """See `LoopEntry.is_named`. A loop has it in `entry`."""
+    has_search_library: bool = field(default=False, compare=False, repr=False)
+    """Whether a library may choose the settings. The session sets it too."""
+    has_warmed_up: bool = field(default=False, compare=False, repr=False)
+    """See `Origin.has_warmed_up`. The session sets it too."""
+
+    @property
+    def chooser(self) -> Chooser:
+        """What may have chosen the settings."""
+        is_repeated = self.entry is not None and self.entry.is_repeated
+        if self.has_search_library or not (self.entry or self).is_named:
+            return Chooser.SEARCH
+        return Chooser.LOOP if self.iteration or is_repeated else Chooser.NOTHING
 
     def build_origin(self, code_id: str, run: str, world_size: int) -> Origin:
         """Return the origin of the states of this call in a job. See `Origin` for the arguments."""
@@ -205,7 +225,8 @@ class CallIdentity:
             hyperparameters=entry.hyperparameters if entry else {},
             input_files=(entry or self).input_files,
             trained_weights=entry.weights if entry and entry.has_optimizer_state else 0,
-            may_search=self.may_search,
+            chooser=self.chooser,
+            has_warmed_up=self.has_warmed_up,
         )
 
 
@@ -237,7 +258,9 @@ class CallRecord:
     run: str = ""
     """The result of `digest_run`. It is empty in a record of 0.7.0 or earlier."""
     is_abandoned: bool = False
-    """Whether loading a state of this call, or of an earlier one, has shown that the script draws other settings."""
+    """Whether this call, or an earlier one, has begun again with other settings."""
+    began_at: float = 0.0
+    """The time at which the call first began, or 0 in a record of 0.7.0 or earlier."""
 
     @property
     def origin(self) -> Origin:
@@ -274,7 +297,17 @@ def judge_record(record: CallRecord, call: CallRecord, *, allow_changes: bool) -
 def list_edited_settings(record: CallRecord, call: CallRecord) -> list[str]:
     """Return the declared settings that differ and can reach the result, such as the number of epochs."""
     old, new = (Origin(settings=each.identity.settings, world_size=each.world_size) for each in (record, call))
-    return list_changed_settings(old, new)
+    names = list_changed_settings(old, new)
+    return [] if names and record.is_finished and _is_measured_again(record, call) else names
+
+
+def _is_measured_again(record: CallRecord, call: CallRecord) -> bool:
+    """Return whether a restart has only measured other values for the settings of a finished call."""
+    verdict = judge_record(record, call, allow_changes=False)
+    return (record.job_uid, record.world_size) == (
+        call.job_uid,
+        call.world_size,
+    ) and verdict.decision is Decision.CONTINUE
 
 
 def _list_differences(old: Mapping[str, str], new: Mapping[str, str]) -> list[str]:

@@ -6,7 +6,7 @@ import logging
 import os
 import sys
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
@@ -21,6 +21,7 @@ from disttrain_runtime.checkpoint import space
 from disttrain_runtime.checkpoint.continuation import Decision, digest_run
 from disttrain_runtime.checkpoint.drafts import CALL_RECORD
 from disttrain_runtime.checkpoint.fence import Fence
+from disttrain_runtime.checkpoint.framework import beginning_again
 from disttrain_runtime.checkpoint.framework.calls import (
     CallIdentity,
     CallRecord,
@@ -62,6 +63,7 @@ from disttrain_runtime.errors import EntrypointError
 from disttrain_runtime.rank.identity import identify_training
 from disttrain_runtime.rank.reporting import Reporter
 from disttrain_runtime.run_record import build_change_refusal, restore_job_path
+from disttrain_runtime.serialization.digests import summarize_names
 from disttrain_runtime.system.durable import replace_file, sync_directory, write_file
 
 logger = logging.getLogger(__name__)
@@ -114,6 +116,7 @@ class FrameworkCheckpoints(CheckpointManager):
                 revision=self._config.identity.revision,
                 command=hash_description([self._config.run.command, self._config.run.args]),
                 run=digest_run(self._config.identity.record),
+                began_at=_read_time(),
             )
         )
         self._hashes |= list_call_hashes(self._calls[-1])
@@ -129,10 +132,13 @@ class FrameworkCheckpoints(CheckpointManager):
         root = self._store.volume
         volume, recorded = self._locate_call()
         self._check_shards(volume, recorded)
+        given_up = []
         if recorded is None:
             _check_formats(volume.job_dir)
+            given_up = self._begin_again(fence, is_resumed=named is not None)
         else:
             self._check_record(volume, recorded)
+            self._calls[-1] = replace(self._calls[-1], began_at=recorded.began_at)
         self._volume = volume
         volume.create()
         sync_directory(root.checkpoints)
@@ -162,7 +168,7 @@ class FrameworkCheckpoints(CheckpointManager):
             )
         else:
             start = StartingPoint(path=first)
-            skipped += self._describe_other_calls()
+            skipped += given_up or self._describe_other_calls()
             if named is not None and first != named.absolute():
                 skipped.append(f"{named}: this call wrote it, but it was never verified")
         self._calls[-1] = replace(self._calls[-1], start=str(first.absolute()) if first is not None else None)
@@ -244,14 +250,10 @@ class FrameworkCheckpoints(CheckpointManager):
         own, _ = self._locate_call()
         if _has_state(own):
             return ""
-        records = read_call_records(own.job_dir, self._hashes)
-        used = self._used or frozenset()
-        passed = {*used, *choose_directories(self._calls, records, allow_changes=self._allows_changes, used=used)}
         others = {
             name: record
-            for name, record in records.items()
-            if name not in passed
-            and (_has_state(Volume(own.job_dir, name)) or (has_other_snapshot and not record.is_finished))
+            for name, record in self._select_unpassed(read_call_records(own.job_dir, self._hashes)).items()
+            if _has_state(Volume(own.job_dir, name)) or (has_other_snapshot and not record.is_finished)
         }
         return describe_misfit(self._calls[-1], others, has_other_snapshot=has_other_snapshot)
 
@@ -262,19 +264,54 @@ class FrameworkCheckpoints(CheckpointManager):
                 return paths.parse_call_number(located[0].call)
         return 0
 
+    def must_keep_calls(self) -> bool:
+        """Return whether `abandon_calls` would lose too much training. Without a volume, a stop would keep nothing."""
+        self.wait()
+        job_dir = self._config.job_dir
+        return job_dir is not None and self._is_too_costly(self.call_name, read_call_records(job_dir, self._hashes))
+
+    def _is_too_costly(self, name: str, records: Mapping[str, CallRecord]) -> bool:
+        given_up = [records[each] for each in self._list_given_up(name, records)]
+        return beginning_again.is_too_costly(self._calls[-1], given_up, _read_time())
+
+    def _list_given_up(self, name: str, records: Mapping[str, CallRecord]) -> list[str]:
+        names = beginning_again.list_given_up(name, self._calls[-1], self._select_unpassed(records))
+        return [each for each in names if each in records]
+
+    def _select_unpassed(self, records: Mapping[str, CallRecord]) -> dict[str, CallRecord]:
+        """Return the records of neither an earlier program of the command nor a call of this process."""
+        used = self._used or frozenset()
+        own = choose_directories(self._calls, records, allow_changes=self._allows_changes, used=used)
+        return {name: record for name, record in records.items() if name not in used and name not in own}
+
     def abandon_calls(self) -> None:
         """Keep later starts from using the state of the current call and of those after it. Rank zero only."""
         self.wait()
-        call, job_dir, fence = self._calls[-1], self._config.job_dir, self._store.fence
-        if job_dir is None or fence is None:
-            return
+        if (job_dir := self._config.job_dir) is not None and (fence := self._store.fence) is not None:
+            records = read_call_records(job_dir, self._hashes)
+            self._abandon(fence, {name: records[name] for name in self._list_given_up(self.call_name, records)})
+
+    def _abandon(self, fence: Fence, records: Mapping[str, CallRecord]) -> None:
         with fence.locked():
-            for name, record in read_call_records(job_dir, self._hashes).items():
-                is_same_program = record.program_without_times == call.program_without_times
-                is_later = is_same_program and record.position > call.position
-                if name == self.call_name or (is_later and name not in (self._used or ())):
-                    path = Volume(job_dir, name).checkpoints / CALL_RECORD
-                    replace_file(path, encode_call(replace(record, is_abandoned=True)))
+            for name, record in records.items():
+                path = Volume(self._store.volume.job_dir, name).checkpoints / CALL_RECORD
+                replace_file(path, encode_call(replace(record, is_abandoned=True)))
+
+    def _begin_again(self, fence: Fence, *, is_resumed: bool) -> list[str]:
+        """Give up the states that a call without a record displaces, and describe them.
+
+        Raises:
+            RunChangedError: They stand for much training, and the script has no checkpoint of its own to resume from.
+        """
+        records = read_call_records(self._store.volume.job_dir, self._hashes)
+        if (displaced := beginning_again.find_displaced(self._calls[-1], self._select_unpassed(records))) is None:
+            return []
+        name, change = displaced
+        if not is_resumed and self._is_too_costly(name, records):
+            raise beginning_again.build_refusal(change, os.environ.get(IMAGE, ""))
+        names = self._list_given_up(name, records)
+        self._abandon(fence, {each: records[each] for each in names[1:]})  # Its own settings may come again.
+        return [f"the state of {summarize_names(names)}: the call begins again, because of {change}"]
 
     @override
     def open_call(self) -> Volume:
@@ -283,7 +320,7 @@ class FrameworkCheckpoints(CheckpointManager):
             volume, recorded = self._locate_call()
             volume.create()
             if recorded is not None:
-                self._calls[-1] = replace(self._calls[-1], start=recorded.start)
+                self._calls[-1] = replace(self._calls[-1], start=recorded.start, began_at=recorded.began_at)
             self._volume = volume
         return self._volume
 
@@ -321,16 +358,14 @@ class FrameworkCheckpoints(CheckpointManager):
         """Say why the current call does not continue the checkpoints that could be taken for its own."""
         job_dir = self._store.volume.job_dir
         call = self._calls[-1]
-        records = read_call_records(job_dir, self._hashes)
-        used = self._used or frozenset()
-        own = choose_directories(self._calls, records, allow_changes=self._allows_changes, used=used)
+        records = self._select_unpassed(read_call_records(job_dir, self._hashes))
         if self._config.run.checkpoint.resume == ResumePolicy.IF_UNFINISHED:
             # Nobody has asked to continue from an earlier job's result, so training again is no problem.
             records = {n: r for n, r in records.items() if not r.is_finished or r.job_uid == call.job_uid}
         return [
             f"step {step} of {name}: {describe_other_call(record, call)}"
             for name, record in sorted(records.items())
-            if name not in (*own, *used) and (record.position == call.position or not record.is_finished)
+            if record.position == call.position or not record.is_finished
             for step in Volume(job_dir, name).steps()[:1]
         ]
 
@@ -357,11 +392,14 @@ class FrameworkCheckpoints(CheckpointManager):
             conflict := describe_shard_conflict(record, call, is_match=False)
         ):
             raise EntrypointError(conflict)
+        displaced = None if record.identity in finished_calls else beginning_again.find_displaced(call, {"": record})
+        if displaced is not None and beginning_again.is_too_costly(call, [record], _read_time()):
+            raise beginning_again.build_refusal(displaced[1], os.environ.get(IMAGE, ""))
         raise RejectedError(describe_other_call(record, call))
 
     def _make_starting_point(self, volume: Volume, found: VerifiedCheckpoint) -> StartingPoint:
         record = parse_call_record(found, self._hashes)
-        call = self._calls[-1]
+        call = self._calls[-1] = replace(self._calls[-1], began_at=record.began_at)  # It may come from a bucket.
         changed = list_edited_settings(record, call)
         # The length of a loop is known only when it runs.
         may_be_longer = record.is_exhausted and rate_match(record, call, allow_changes=self._allows_changes) < 4
@@ -385,6 +423,10 @@ class FrameworkCheckpoints(CheckpointManager):
     @property
     def _expected(self) -> ExpectedCheckpoint:
         return ExpectedCheckpoint(job=self._config.identity.job, sampling=NO_SAMPLING, fingerprint=NO_FINGERPRINT)
+
+
+def _read_time() -> float:
+    return time.time()  # noqa: TID251 - it is compared with the time of another process
 
 
 def _has_state(volume: Volume) -> bool:

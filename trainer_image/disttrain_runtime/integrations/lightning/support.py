@@ -85,6 +85,7 @@ def identify_call(trainer: Any, model: Any) -> CallIdentity:
         data=fingerprint_data(_find_data(trainer, model)),
         samples=fingerprint_samples(_find_data(trainer, model)),
         iteration=iteration.key,
+        is_named=iteration.is_named,
         input_files=read_inputs(is_named=iteration.is_named),
         layers=describe_layers([model]),
     )

@@ -97,6 +97,7 @@ def _describe_call(trainer: Any) -> CallIdentity:
         data=fingerprint_data(trainer.train_dataset),
         samples=fingerprint_samples(trainer.train_dataset),
         iteration=iteration.key,
+        is_named=iteration.is_named,
         input_files=read_inputs(is_named=iteration.is_named),
         layers=describe_layers([trainer.model]),
     )
