@@ -32,5 +32,7 @@ def test_adapter_drops_the_same_inputs_on_each_rank():
 
 
 def test_stages_of_a_pipeline_do_the_same():
-    first, second, third, fourth = (each["pipeline"] for each in run_on_ranks(4, record_draws, ["pipeline"]))
-    assert list_shared(first, second) == list_shared(third, fourth) == {"residual", "samples", "weights"}
+    ranks = run_on_ranks(4, record_draws, ["pipeline", "chain"])
+    for name, shared in (("pipeline", {"residual", "samples", "weights"}), ("chain", {"residual", "weights"})):
+        first, second, third, fourth = (each[name] for each in ranks)
+        assert list_shared(first, second) == list_shared(third, fourth) == shared and "features" in first

@@ -210,7 +210,7 @@ def _open_natively(original: Handler, /, *args: Any, **kwargs: Any) -> Any:
             report_write(path, is_in_place=True)
         else:
             lookups.note_write(path, "updated")
-            WATCHER.cleared.note_native_file(path, is_database=original.__name__ == "connect")
+            WATCHER.cleared.note_native_file(path, is_database=getattr(original, "__name__", "") == "connect")
             WATCHER.prepare_update(path, Change.WRITTEN)
     return original(*args, **kwargs)
 
