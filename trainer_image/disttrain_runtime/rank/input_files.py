@@ -4,8 +4,8 @@
     rate = study.ask().suggest_float("rate", 1e-5, 1e-2)  # Another value in a restart is another trial.
 
 The inputs are the user's modules and the small configuration files that the set-up reads. Only their floating-point
-literals and a very short digest are recorded, because the record reaches checkpoints and buckets, where a longer digest
-would give away a password.
+literals are recorded, because the record reaches checkpoints and buckets, where a plain digest would give away a
+password. A digest under the job's secret shows other edits, but only to the same job.
 """
 
 from __future__ import annotations
@@ -21,10 +21,9 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-import xxhash
-
 from disttrain_contract import env
 from disttrain_runtime.rank import script_files
+from disttrain_runtime.system.hashing import hash_with_secret
 from disttrain_runtime.system.procfs import read_start_time
 from disttrain_runtime.system.user_code import is_installed_file
 
@@ -49,7 +48,8 @@ class InputFile:
 
     Attributes:
         numbers: The result of `list_numbers`.
-        words: Twelve bits of a digest of a configuration file without comments, credentials and layout, if known.
+        words: For a configuration file, a name for the job's secret, a slash, and a digest under that secret. Comments,
+            credentials and layout do not count.
         is_own: Whether the job itself may have written these contents.
         is_recent: Whether the file has changed since the process began, which may therefore have used other contents.
         is_mixed: Whether the ranks have read different numbers, as they do while a ConfigMap reaches the nodes.
@@ -84,7 +84,9 @@ def list_changed_files(old: Inputs, new: Inputs) -> list[str]:
 
 def list_edited_configurations(old: Inputs, new: Inputs) -> list[str]:
     """Return the configuration files that someone other than the job has changed in any way."""
-    known = (name for name in new.keys() & old if old[name].words and new[name].words)
+    known = (
+        name for name in new.keys() & old if old[name].words.partition("/")[0] == new[name].words.partition("/")[0]
+    )
     return sorted(name for name in known if new[name].words != old[name].words and not new[name].is_own)
 
 
@@ -199,7 +201,7 @@ def _describe_file(path: Path, real_path: Path) -> InputFile | None:
     words = " ".join(_COMMENT_OR_CREDENTIAL.sub("", text).split())
     return InputFile(
         numbers=numbers,
-        words="" if path.suffix == ".py" else xxhash.xxh3_64_hexdigest(words.encode())[:3],
+        words="" if path.suffix == ".py" else f"{hash_with_secret('')[:4]}/{hash_with_secret(words)[:8]}",
         is_own=is_writable and changed_at > command_start - _CLOCK_TICK,
         is_recent=changed_at > process_start + _CLOCK_TICK,
     )

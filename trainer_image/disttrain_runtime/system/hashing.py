@@ -13,11 +13,13 @@ from __future__ import annotations
 import hashlib
 import hmac
 import json
+import os
 import re
 from collections.abc import Callable, Iterator, Mapping
 from functools import lru_cache
 from typing import Any
 
+from disttrain_contract import env
 from disttrain_contract.credentials import list_secret_values, redact_text
 from disttrain_runtime.system.redaction import list_secrets
 
@@ -56,6 +58,12 @@ class TextHasher:
         digest = hash_description(redact_text(text, name, self._secrets))
         add_alias(hash_description(text), digest)
         return digest
+
+
+def hash_with_secret(text: str) -> str:
+    """Return a hash that only the processes of this job can compute, so that no reader can test guesses against it."""
+    key = os.environ.get(env.JOB_SECRET) or os.environ.get(env.PREFIX + "JOB_UID", "")
+    return hmac.digest(key.encode(), f"hash of {text}".encode(errors="replace"), "sha256").hex()[:16]
 
 
 def add_alias(earlier: str, current: str) -> None:

@@ -22,12 +22,12 @@ SAVED = Origin(
     modules={"losses": Module(file="losses.py", contents="a", syntax="a")},
     settings=SETTINGS,
     hyperparameters={"lr": "0.1"},
-    input_files={"config.yaml": InputFile(numbers="0.1", words="abc")},
+    input_files={"config.yaml": InputFile(numbers="0.1", words="k/abc")},
 )
 DECISIONS = dict(zip("CTBR", Decision, strict=True))
 NEW_RATE = {"hyperparameters": {"lr": "0.2"}}
 ALONE, SEARCH = {"chooser": Chooser.NOTHING}, {"chooser": Chooser.SEARCH}
-EDITED_WORDS = {"input_files": {"config.yaml": InputFile(numbers="0.1", words="def")}}
+EDITED_WORDS = {"input_files": {"config.yaml": InputFile(numbers="0.1", words="k/def")}}
 
 
 def with_settings(**changes):
@@ -68,7 +68,7 @@ TABLE = {
     "length of a single call": (with_settings(max_epochs="8") | ALONE, "CBTR"),
     "edited count": (with_settings(warmup="7") | EDITED_WORDS, "CBTR"),
     "edited count and a drawn rate": (with_settings(warmup="7") | EDITED_WORDS | NEW_RATE, "BBTR"),
-    "count in a generated file": (with_settings(warmup="7") | with_config("0.1", words="def", is_own=True), "BBTR"),
+    "count in a generated file": (with_settings(warmup="7") | with_config("0.1", words="k/def", is_own=True), "BBTR"),
     "measured statistic": (with_settings(mean="0.47987654"), "CCTR"),
     "chosen number near the old one": (with_settings(mean="0.48"), "BBTR"),
     "close draw of a search": (with_settings(mean="0.47987654") | SEARCH, "BBTR"),

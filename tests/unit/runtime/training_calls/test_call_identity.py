@@ -106,9 +106,11 @@ def test_other_rate_continues_only_after_an_edit(changes, continues):
     assert bool(rate_match(record, call, allow_changes=False)) is continues
 
 
-@pytest.mark.parametrize(("words", "continues"), [("abc", False), ("def", True)])
+@pytest.mark.parametrize(("words", "continues"), [("k/abc", False), ("k/def", True)])
 def test_fold_continues_with_an_edited_count(words, continues):
-    record = describe_loop(iteration="1", is_repeated=True, numbers={"epochs": "4"}, **with_file("a", "", words="abc"))
+    record = describe_loop(
+        iteration="1", is_repeated=True, numbers={"epochs": "4"}, **with_file("a", "", words="k/abc")
+    )
     call = describe_loop(iteration="1", is_repeated=True, numbers={"epochs": "8"}, **with_file("a", "", words=words))
     assert bool(rate_match(record, call, allow_changes=False)) is continues
     assert call.identity.entry.list_changed_settings(record.identity.entry) == ["epochs"] * continues

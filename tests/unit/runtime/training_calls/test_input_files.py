@@ -82,7 +82,20 @@ def test_credentials_are_not_recorded(tmp_path, start, monkeypatch):
     for path in paths:
         path.write_text("12.34")
     (config := tmp_path / "train.json").write_text('{"password": "12.34", "host": "10.0.0.1", "pin": 1234, "lr": 0.1}')
-    assert list(start(*paths, config).values()) == [InputFile(numbers="0.1")]
+    assert [file.numbers for file in start(*paths, config).values()] == ["0.1"]
+
+
+@pytest.mark.parametrize(
+    ("text", "secret", "is_edited"),
+    [("epochs: 5", "own", True), ("epochs:  4  # More?", "own", False), ("epochs: 5", "another", False)],
+)
+def test_edited_count_shows_only_with_the_secret_of_the_job(tmp_path, start, monkeypatch, text, secret, is_edited):
+    inputs = []
+    for contents, key in (("epochs: 4", "own"), (text, secret)):
+        monkeypatch.setenv(env.JOB_SECRET, key)
+        (tmp_path / "train.yaml").write_text(contents)
+        inputs.append(start(tmp_path / "train.yaml"))
+    assert bool(input_files.list_edited_configurations(*inputs)) == is_edited
 
 
 def test_pod_names_the_mounts_of_secrets_and_of_init_containers():

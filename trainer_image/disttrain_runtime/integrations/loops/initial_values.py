@@ -16,9 +16,7 @@ tracker's checksums.
 
 from __future__ import annotations
 
-import hmac
 import json
-import os
 import re
 import time
 import zlib
@@ -30,11 +28,10 @@ from typing import Any
 
 from typing_extensions import override
 
-from disttrain_contract import env
 from disttrain_runtime.recovery.tracking.graph import MISSING, Scope
 from disttrain_runtime.recovery.tracking.kinds import Kind, classify, replace_items
 from disttrain_runtime.recovery.tracking.tracker import build_graph
-from disttrain_runtime.system.hashing import TextHasher, hash_description
+from disttrain_runtime.system.hashing import TextHasher, hash_description, hash_with_secret
 from disttrain_runtime.training_calls.frames import convert_to_scalar, read_frame, write_frame
 from disttrain_runtime.training_calls.loop_common.roots import LoopObjects
 
@@ -52,8 +49,7 @@ class _SecretHasher(TextHasher):
 
     @override
     def __call__(self, text: str, name: str = "") -> str:
-        key = os.environ.get(env.JOB_SECRET) or os.environ.get(env.PREFIX + "JOB_UID", "")
-        return hmac.digest(key.encode(), f"initial value {super().__call__(text, name)}".encode(), "sha256").hex()[:16]
+        return hash_with_secret(super().__call__(text, name))
 
 
 @dataclass(frozen=True, slots=True)
