@@ -9,7 +9,7 @@ The guard also keeps the `Lineage` of the live state, which says how far back th
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import replace
 from typing import NoReturn
@@ -19,11 +19,9 @@ from disttrain_runtime.checkpoint.manager import CheckpointManager
 from disttrain_runtime.distributed.group import Group
 from disttrain_runtime.errors import IncompleteStateError, WorkerError
 from disttrain_runtime.rank import script_files
-from disttrain_runtime.rank.checks import Check
 from disttrain_runtime.rank.runtime import RankRuntime
-from disttrain_runtime.recovery.data.members import DatasetMembers
 from disttrain_runtime.recovery.lineage import Lineage
-from disttrain_runtime.serialization.digests import summarize_names
+from disttrain_runtime.recovery.tracking.carried import CarriedState
 
 
 class CompletenessGuard:
@@ -33,6 +31,7 @@ class CompletenessGuard:
         lineage: The history of the live state, without the durations of the steps of this process.
         call: The value for `IncompleteState.call`, after `begin`.
         is_active: Whether the call continues from a state of the runtime, and would give it up if it is incomplete.
+        carried: The tracked state, whose comparison with the restored one lasts until the first step has ended.
     """
 
     def __init__(self, runtime: RankRuntime, checkpoints: CheckpointManager) -> None:
@@ -42,9 +41,7 @@ class CompletenessGuard:
         self.call = ""
         self.is_active = self._is_first_call = False
         self._restored = Lineage()
-        self._members = DatasetMembers({})
-        self._unmatched: Mapping[str, str] = {}
-        """The members of datasets that have not had their saved values since the restore."""
+        self.carried: CarriedState | None = None
         self._restored_step = self._step = 0
         self._step_ended_at: float | None = None
         self._timed_steps = self._agreed_step = 0
@@ -70,10 +67,6 @@ class CompletenessGuard:
         is_enforced = not (config.run.require_exact or config.identity.rules.allows_incomplete)
         self.is_active = read_restored is not None and step > 0 and is_enforced
 
-    def watch_datasets(self, objects: Mapping[str, object]) -> None:
-        """Follow the datasets and loaders among these objects, which training has not changed yet."""
-        self._members = DatasetMembers(objects)
-
     def record_origin(self, origin: str) -> None:
         """Set `Lineage.origin`."""
         self.lineage = replace(self.lineage, origin=origin)
@@ -98,10 +91,12 @@ class CompletenessGuard:
         if restored.unnamed_loss:
             self._runtime.checks.add_not_restored(restored.unnamed_loss)
 
-    def compare_samples(self) -> None:
-        """Look for what training had written to the datasets, after `inherit` from a state of the same program."""
-        if self._restored.world_size == self.lineage.world_size:
-            self._unmatched = self._members.select_different(self._restored.samples)
+    def expect_samples(self, *, is_same_program: bool) -> None:
+        """Decide after `inherit` whether the datasets must be as they were. Other ranks may have other samples."""
+        if self.carried is not None and self.carried.tracker is not None:
+            is_same = is_same_program and self._restored.world_size == self.lineage.world_size
+            self.carried.comparison.expect_samples(self._restored.samples if is_same else None)
+            self.carried.compare(self._runtime.checks, has_stepped=False)
 
     def _yield_to_own_save(self) -> None:
         """Give up all states if the script has loaded a later save, because the input of its steps is gone."""
@@ -154,21 +149,16 @@ class CompletenessGuard:
             self._timed_seconds += now - self._step_ended_at
         self._step, self._step_ended_at = step, now
         self._total_steps = total_steps
-        if self._unmatched:
-            self._report_lost_samples()
-        self.check()
+        self._compare(has_stepped=True)
 
     def begin_step(self) -> None:
-        """Look for the restored samples again, which the script may have computed meanwhile, and `check`."""
-        if self._unmatched:
-            self._unmatched = self._members.select_different(self._unmatched)
-        self.check()
+        """Look again for the restored objects, which the script may have computed meanwhile, and `check`."""
+        self._compare(has_stepped=False)
 
-    def _report_lost_samples(self) -> None:
-        names, self._unmatched = list(self._members.select_different(self._unmatched)), {}
-        if names:
-            lost = f"what training has written to {summarize_names(names)}"
-            self._runtime.checks.add_not_restored(lost, Check.OTHER_STATE)
+    def _compare(self, *, has_stepped: bool) -> None:
+        if self.carried is not None:
+            self.carried.compare(self._runtime.checks, has_stepped=has_stepped)
+        self.check()
 
     def check(self) -> None:
         """End the process if the restored state has proved to be incomplete."""
@@ -224,12 +214,11 @@ class CompletenessGuard:
     def release(self) -> None:
         """End the call, and drop the reference to its state."""
         self.is_active = False
-        self._read_restored = None
-        self._members = DatasetMembers({})
+        self._read_restored = self.carried = None
 
     def encode_lineage(self) -> str:
         """Return the value for `StateRecord.lineage`, with the steps that this process has made."""
-        return replace(self._read_lineage(), samples=self._members.digest_changed()).encode()
+        return self._read_lineage().encode()
 
     def _read_lineage(self) -> Lineage:
         return replace(

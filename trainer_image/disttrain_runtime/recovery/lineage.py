@@ -39,7 +39,7 @@ class Lineage:
         unnamed_loss: Describes a loss that only repeated steps have shown, and that every state of the call has.
         consumes_input: Whether the steps use up their input, so that no repetition gets it again.
         loaded_step: The step of the script's own save that the set-up of the saving process had loaded, or 0.
-        samples: The result of `DatasetMembers.digest_changed`.
+        samples: The digests of the changed members of datasets in a state of 0.7.0. `Export.digests` has them now.
         world_size: The number of ranks, on which each rank's samples may depend.
         origin: The result of `encode_origin` for the ranks that have saved the state.
     """

@@ -462,8 +462,7 @@ class TrainingSession:
                     "the state of spec.strategy, which the script's own checkpoint lacks", kind=Deviation.CHOSEN
                 )
         self._state.track(roots, world_size)
-        if (tracker := self._state.carried.tracker) is not None:
-            self._guard.watch_datasets(tracker.graph.objects)
+        self._guard.carried = self._state.carried
         if call.is_sharded:
             num_shards = call.num_shards or self._points.client.count_shards(world_size)
             self._snapshots.num_shards = self._reviewer.num_shards = num_shards
@@ -507,8 +506,8 @@ class TrainingSession:
                 self.checks.add_unchecked(description)
         is_plain = self._runtime.config.identity.source.is_incomplete  # The next steps then have other batches.
         self._guard.inherit(self._state.restored_lineage)
-        if can_compare := self.origins.report(self.step):
-            self._guard.compare_samples()
+        can_compare = self.origins.report(self.step)
+        self._guard.expect_samples(is_same_program=can_compare)
         attempt = self._state.restored_attempt if can_compare and not (is_plain or self._is_edited) else ""
         was_damaged = self.step < self._runtime.config.identity.damaged_step
         self._repeats.start_comparison(attempt, self.step, self._points.client.list_weights, was_damaged=was_damaged)

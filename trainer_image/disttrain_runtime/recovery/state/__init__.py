@@ -1,1 +1,8 @@
-"""Decides whether a state is complete, and carries it to the next process."""
+"""Decides whether a state is complete, and carries it to the next process.
+
+- `carriers`: each reads and writes one kind of entry.
+- `compare`: finds what training has changed and no carrier has, and compares that after a load.
+- `places`: the walk to the objects that are compared. `samples` selects those of datasets.
+- `reading`: the attributes, the body and the digest of any object.
+- `exempt`: the one table of the objects that may differ.
+"""

@@ -37,10 +37,11 @@ _TABLE = {
     Exemption.OUTPUT: (
         "logging", "loguru", "tqdm", "rich", "matplotlib", "_?csv.*[wW]riter", "(torch|.*lightning).*profilers?",
         "(torch.utils.)?tensorboardX?", "wandb", "mlflow", "comet_ml", "clearml", "neptune", ".*lightning.*loggers",
+        "builtins.(BaseException|traceback)",
     ),
     Exemption.LOCK: (
         "_thread.(lock|RLock)", "threading(?!.Event)", "concurrent", "multiprocessing(?!.sharedctypes)",
-        "contextlib(?!.Abstract|.ContextDecorator)", "torch.(Event|Stream|amp.autocast_mode|autograd.grad_mode)",
+        "contextlib(?!.Abstract|.ContextDecorator)", "torch.(Event|Stream|Future|amp.autocast_mode|autograd.grad_mode)",
     ),
     Exemption.CONNECTION: (
         "_io._IOBase", "tempfile", "_socket", "_ssl", r"http(x\d?)?", "urllib3", "_?asyncio", "subprocess", "sqlite3",
@@ -49,7 +50,7 @@ _TABLE = {
     ),
     Exemption.CACHE: (
         "functools._lru_cache_wrapper", "weakref.ReferenceType", "datasets", "evaluate", "triton",
-        "torch.(_dynamo|_ops|storage)", "pybind11.*function_record.*",
+        "torch.(_dynamo|_ops|storage)", "transformers.core_model_loading", "pybind11.*function_record.*",
     ),
     Exemption.FRAMEWORK: (
         "disttrain_(runtime|contract)", "accelerate", "deepspeed", r"transformers.(trainer|training_args)\w*",

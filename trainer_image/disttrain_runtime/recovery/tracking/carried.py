@@ -21,9 +21,11 @@ from disttrain_runtime.rank.checks import Check, Deviation, RecoveryChecks
 from disttrain_runtime.recovery.rank_state import from_bytes, join_parts, split_parts
 from disttrain_runtime.recovery.state.carriers.streams import Positions
 from disttrain_runtime.recovery.state.carriers.tensors import LARGE_BYTES
+from disttrain_runtime.recovery.state.compare import Claims, Comparison
 from disttrain_runtime.recovery.tracking.clocks import has_reading
 from disttrain_runtime.recovery.tracking.contents import count_bytes
 from disttrain_runtime.recovery.tracking.encoding import Encoded
+from disttrain_runtime.recovery.tracking.kinds import Kind
 from disttrain_runtime.recovery.tracking.library_generators import LibraryGenerators
 from disttrain_runtime.recovery.tracking.optimizers import OptimizerState
 from disttrain_runtime.recovery.tracking.outputs import OUTPUT_NAME
@@ -57,6 +59,7 @@ class Export:
         not_restored: Descriptions of the state that no checkpoint can hold.
         kinds: The `Deviation` of each of them, by its value. It is None in a record of 0.6.0 or earlier.
         unchecked: Descriptions of the state that may have changed unnoticed.
+        digests: The result of `Comparison.digest_changes`. A record of 0.7.0 or earlier has none.
         clock: See `StateTracker.clock`.
         storages: The result of `SharedStorage.describe`, as JSON.
         generators: The result of `LibraryGenerators.read` by the rank, as JSON. A rank that a resize adds keeps its own
@@ -69,6 +72,7 @@ class Export:
     not_restored: list[str] = field(default_factory=list)
     kinds: dict[str, str] | None = None
     unchecked: list[str] = field(default_factory=list)
+    digests: dict[str, str] = field(default_factory=dict)
     clock: str = ""
     storages: str = "[]"
     generators: str = "{}"
@@ -153,11 +157,13 @@ class CarriedState:
 
     Attributes:
         tracker: None before `track`, and after an error.
+        comparison: Finds the changes that the tracker lacks. It exists whenever that does.
     """
 
     def __init__(self, device: torch.device) -> None:
         self._device = device
         self.tracker: StateTracker | None = None
+        self.comparison: Comparison
         self._problem = "it is not tracked"
         self._has_failed = False
         self._exported: Losses = {}
@@ -187,6 +193,7 @@ class CarriedState:
             self._optimizers = None if roots.is_opaque else optimizers
             self._storage = SharedStorage(partial(_list_initial_tensors, tracker, self._optimizers))
             self._generators = LibraryGenerators(tracker.graph.paths)
+            self.comparison = Comparison(tracker.graph, roots.is_restored)
 
     def _list_optimizer_tensors(self) -> dict[str, Tensor]:
         tensors = self._optimizers.list_created_tensors() if self._optimizers else {}
@@ -212,14 +219,18 @@ class CarriedState:
                 checksums = self._list_constants()
                 constants, _ = tracker.encode(keys=self._select_constants(tracker, checksums))
                 model = "a sharded model" if tracker.roots.is_sharded else "the model under this strategy"
+                claims = _list_claims(tracker, entries)
+                digests = self.comparison.digest_changes(claims)
+                unchecked = tracker.list_unchecked() + self.comparison.list_unchecked(claims)
                 return Export(
                     entries=entries,
+                    digests=digests,
                     checksums=checksums,
                     constants=constants,
                     clock=tracker.clock,
                     storages=json.dumps(self._storage.describe(sources | self._list_optimizer_tensors(), sources)),
                     generators=json.dumps({os.environ.get("RANK", "0"): self._generators.read()}),
-                    unchecked=[f"the attributes of {model}"] * tracker.roots.is_opaque + tracker.list_unchecked(),
+                    unchecked=[f"the attributes of {model}"] * tracker.roots.is_opaque + unchecked,
                 ).add_losses(self._inherited | failures)
         if self._has_failed:
             return Export().add_losses(self._inherited | {self._describe_failure(): Deviation.INCOMPLETE})
@@ -239,6 +250,7 @@ class CarriedState:
                 entries, failures = tracker.encode(abridge=True)
                 failures |= self._find_stray_views(tracker, entries)
                 failures |= tracker.find_undecodable(entries)
+                failures |= self.comparison.review(step, _list_claims(tracker, entries))
                 self._reviewed = failures | tracker.list_untracked()
                 inherited = {text: kind for text, kind in self._inherited.items() if kind is Deviation.INCOMPLETE}
                 return inherited | self._exported | self._reviewed
@@ -285,10 +297,22 @@ class CarriedState:
                     )
                 keys = export.entries.keys() & tracker.keys
                 checks.has_timer = any(has_reading(tracker.describe(key), tracker.get_value(key)) for key in keys)
+                self.comparison.expected = dict(export.digests)
         if self._has_failed:
             problems[self._describe_failure()] = Deviation.INCOMPLETE
         self._inherited = problems
         self.report(export.add_losses(problems), checks)
+        self.compare(checks, has_stepped=False)
+
+    def compare(self, checks: RecoveryChecks, *, has_stepped: bool) -> None:
+        """Compare what no carrier has loaded with its saved digests. Call this again until the first step has ended."""
+        if self.tracker is not None and self.comparison.expected:
+            lost, doubts = self.comparison.compare(has_stepped=has_stepped)
+            self._inherited |= lost
+            for description, kind in lost.items():
+                checks.add_not_restored(description, kind=kind)
+            for description in doubts:
+                checks.add_unchecked(description)
 
     def pack_counters(self) -> bytes:
         """Return the tiny entries as they are now, for `preview`. This may wait for the device."""
@@ -351,6 +375,15 @@ class CarriedState:
 
 def _list_initial_tensors(tracker: StateTracker, optimizers: OptimizerState | None) -> dict[str, Tensor]:
     return tracker.tensors.list_initial() | (optimizers.list_initial_tensors() if optimizers else {})
+
+
+def _list_claims(tracker: StateTracker, entries: Iterable[str]) -> Claims:
+    """Return the places of the entries, and of those that the tracker names as lost or leaves out on purpose."""
+    graph = tracker.graph
+    # A library's container that cannot be copied is left out without a notice, because it may hold only resources.
+    keys = {key for key in tracker.keys if not (key in graph.library_paths and key in graph.by_kind[Kind.CONTAINER])}
+    keys.update(entries)
+    return {(id(owner), name) for owner, name in map(tracker.locate, keys)}
 
 
 def _list_sources(entries: Iterable[Encoded]) -> dict[str, Tensor]:

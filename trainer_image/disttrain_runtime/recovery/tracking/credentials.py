@@ -68,6 +68,11 @@ def decrypt_credentials(text: str, name: str) -> str:
     return _ENCRYPTED.sub(lambda match: _decrypt(bytes.fromhex(match[1]), name), text)
 
 
+def seal_digest(digest: str) -> str:
+    """Return a digest from which nobody without the job's secret can guess the text that it was computed from."""
+    return _authenticate(b"digest " + digest.encode()).hex()
+
+
 def _has_own_secret(text: str) -> bool:
     return any(secret in text for secret in _list_own_secrets())
 

@@ -1,0 +1,231 @@
+"""`Comparison` finds what training has changed and no carrier has, whichever library defines the object.
+
+It takes a digest of each attribute and of the body of every reachable object when the set-up ends. A state stores the
+digests of those that have changed since and that no carrier has, and the next process compares its own objects with
+them. They agree only if something else has restored them, such as a hook of the framework. `exempt` has the one table
+of the objects that may differ.
+
+A snapshot reads little, because an object is not hashed again while it refers to the very same objects.
+"""
+
+from __future__ import annotations
+
+import enum
+import math
+import time
+from collections.abc import Callable, Collection, Iterator, Mapping
+from contextlib import suppress
+from typing import Any, NamedTuple
+
+from disttrain_runtime.rank.checks import Deviation
+from disttrain_runtime.recovery.state import reading, samples
+from disttrain_runtime.recovery.state.carriers.base import classify_part
+from disttrain_runtime.recovery.state.places import PIPELINE, Place, Walk, serves_process
+from disttrain_runtime.recovery.state.reading import BODY, Digester, UnreadableError
+from disttrain_runtime.recovery.tracking.credentials import seal_digest
+from disttrain_runtime.recovery.tracking.graph import MISSING, ObjectGraph
+from disttrain_runtime.serialization.digests import summarize_names
+
+Claims = Collection[tuple[int, str | None]]
+"""What the carriers have: the ID of an object or of its `__dict__`, and one of its attributes or None for its body."""
+_SLOW_SECONDS = 0.02
+_MAX_TIME_FRACTION = 0.002
+"""An object that takes longer than `_SLOW_SECONDS` to read gets this fraction of the time, until it has changed."""
+
+
+class _Rule(enum.Enum):
+    """When a stored digest must be matched. The values are stored."""
+
+    LOADED = "loaded"
+    """The load must restore it."""
+    PREPARED = "prepared"
+    """Only the first step has changed it, so the next process may do the same on first use."""
+    NUMBERS = "numbers"
+    """It is a numeric member of a dataset, which the script may compute again on its way to the position."""
+    RECORDS = "records"
+    """It is another container in a dataset. Loading may have changed its items too, so a difference is only a doubt."""
+
+
+_DATA_RULES: dict[object, _Rule] = {samples.read_numbers: _Rule.NUMBERS, samples.read_records: _Rule.RECORDS}
+
+
+class _Member(NamedTuple):
+    """An attribute or the body of a place, with its present value."""
+
+    place: Place
+    name: str
+    value: Any
+
+    @property
+    def key(self) -> str:
+        return f"{self.place.path}={self.name}"
+
+    @property
+    def description(self) -> str:
+        return f"the changes to {self.place.name(self.name).removeprefix('__main__.')}"
+
+
+class Comparison:
+    """Create it when the set-up has ended. The arguments are those of `Walk`.
+
+    Attributes:
+        expected: The stored digests that the objects of this process have not matched yet, by their keys.
+    """
+
+    def __init__(self, graph: ObjectGraph, is_restored: Callable[[object], bool]) -> None:
+        self._large = graph.data
+        self._is_restored = is_restored
+        walk = self._walk = Walk(graph, is_restored)
+        self._places, self._paths = walk.places, walk.paths
+        self._unchecked: dict[Place, str] = {}
+        self._prepared: dict[str, str] = {}
+        """The digests of the changes that the first review has found, as long as they stay the same."""
+        self._num_reviews = self._step = 0
+        self.expected: dict[str, str] = {}
+        for place in self._places:
+            if place.due_at < math.inf:
+                self._record(place)
+
+    def _record(self, place: Place) -> None:
+        try:
+            place.initial = {name: self._digest(_Member(place, name, v)) for name, v in place.read_members().items()}
+        except UnreadableError:
+            place.due_at = math.inf
+            if (owner := place.parent) is not None and reading.has_own_reduction(owner.value):
+                owner.read = reading.read_with_reduction
+                self._walk.touch([owner])
+                self._record(owner)
+            else:
+                self._unchecked[place] = f"{place.path} (its type {type(place.value).__name__} cannot be read)"
+        except Exception as error:  # An object may fail in any way when it is read.
+            place.due_at, self._unchecked[place] = math.inf, f"{place.path} (reading it raised {type(error).__name__})"
+
+    def _digest(self, member: _Member, *, is_stored: bool = False) -> str:
+        rule = _DATA_RULES.get(member.place.read)
+        if is_stored and rule is _Rule.NUMBERS:
+            return samples.digest_numbers(member.value)
+        digester = Digester({} if rule else self._paths, is_portable=is_stored)
+        digest = digester.digest_body(member.value) if member.name == BODY else digester.digest(member.value)
+        return seal_digest(digest) if is_stored and digester.has_text else digest
+
+    def _list_changes(self, claims: Claims) -> Iterator[tuple[_Member, str]]:
+        """Yield each changed member that no carrier has, with its digest."""
+        now = time.monotonic()
+        for place in [each for each in self._walk.list_touched() if each.due_at <= now]:
+            began, changes = time.monotonic(), []
+            with suppress(Exception):  # Another thread may be changing it.
+                changes = [each for each in self._compare_members(place, claims) if self._is_state(place, claims)]
+            earlier, place.seconds = place.seconds, time.monotonic() - began
+            seconds = min(earlier, place.seconds)  # A single slow read may be a pause of the process.
+            if seconds > _SLOW_SECONDS and not changes:
+                place.due_at = max(place.due_at, began + seconds / _MAX_TIME_FRACTION)
+            elif seconds > _SLOW_SECONDS and _DATA_RULES.get(place.read) is _Rule.RECORDS:
+                place.due_at, self._unchecked[place] = math.inf, changes.pop()[0].description
+                continue
+            yield from changes
+
+    def _compare_members(self, place: Place, claims: Claims) -> Iterator[tuple[_Member, str]]:
+        members = place.read_members()
+        owners = id(place.value), id(reading.get_table(place.value)), id(place.scope and place.scope.owner)
+        for name in members.keys() | place.initial.keys():
+            member = _Member(place, name, value := members.get(name))
+            # A carrier that watches the attributes decides about numbers and about the objects of the set-up.
+            is_decided = place.scope and name != BODY and (reading.is_constant(value) or id(value) in self._paths)
+            if is_decided or any((owner, name or None) in claims for owner in owners):
+                continue
+            if name != BODY and (value is MISSING or issubclass(type(value), PIPELINE) or self._is_restored(value)):
+                continue
+            if (digest := self._digest(member)) != place.initial.get(name) and not (name and _may_differ(member)):
+                yield member, digest
+
+    def _is_state(self, place: Place, claims: Claims) -> bool:
+        """Return whether an object is still where it was, and is part of nothing that is carried or may differ."""
+        each: Place | None = None if place.read in _DATA_RULES else place
+        while each is not None:
+            is_shallow = issubclass(type(each.value), reading.CONTAINERS) and each.path not in self._large
+            if ((id(each.value), None) in claims and not is_shallow) or not each.is_in_parent():
+                return False
+            if each.parent is not None and serves_process(each.value):  # It has connected or started a thread since.
+                place.due_at = math.inf
+                return False
+            each = each.parent
+        return True
+
+    def _choose_rule(self, member: _Member, digest: str) -> _Rule:
+        if self._prepared.get(member.key) != digest:
+            self._prepared.pop(member.key, None)
+        is_prepared = member.key in self._prepared and self._num_reviews > 1
+        return _DATA_RULES.get(member.place.read, _Rule.PREPARED if is_prepared else _Rule.LOADED)
+
+    def review(self, step: int, claims: Claims) -> dict[str, Deviation]:
+        """Describe the changes that a recovery from a step would lose, each with its kind."""
+        self._num_reviews += step != self._step
+        self._step = step
+        changes = list(self._list_changes(claims))
+        if self._num_reviews <= 1:
+            self._prepared = {member.key: digest for member, digest in changes}
+            return {}
+        lost = (member for member, digest in changes if self._choose_rule(member, digest) is _Rule.LOADED)
+        return {member.description: classify_part(type(member.value)) for member in lost}
+
+    def digest_changes(self, claims: Claims) -> dict[str, str]:
+        """Return the digests for a state. One that includes a string is keyed with the job's secret."""
+        digests = {}
+        for member, digest in self._list_changes(claims):
+            stored = "unreadable"
+            with suppress(Exception):  # The next process then finds a difference.
+                stored = self._digest(member, is_stored=True)
+            digests[member.key] = f"{self._choose_rule(member, digest).value} {stored}"
+        return digests | self.expected
+
+    def list_unchecked(self, claims: Claims) -> list[str]:
+        """Describe the objects whose changes would not be noticed."""
+        names = [
+            name.removeprefix("__main__.") for each, name in self._unchecked.items() if self._is_state(each, claims)
+        ]
+        return [summarize_names(names)] if names else []
+
+    def expect_samples(self, digests: Mapping[str, str] | None) -> None:
+        """Add the digests of datasets that 0.7.0 has stored. With None, datasets may differ, as after an edit."""
+        if digests is None:
+            rules = tuple(rule.value for rule in _DATA_RULES.values())
+            self.expected = {key: each for key, each in self.expected.items() if not each.startswith(rules)}
+        for path, digest in (digests or {}).items():
+            self.expected["=".join(path.rsplit(".", 1))] = f"{_Rule.NUMBERS.value} {digest}"
+
+    def compare(self, *, has_stepped: bool) -> tuple[dict[str, Deviation], list[str]]:
+        """Look for the `expected` digests. Return the losses with their kinds, and descriptions of the doubts."""
+        lost, doubts = {}, []
+        expected, self.expected = self.expected, {}
+        for key, stored in expected.items():
+            rule, digest = _Rule(stored.partition(" ")[0]), stored.partition(" ")[2]
+            if (member := self._find_member(key, rule)) is None:
+                continue
+            with suppress(Exception):  # An object that can no longer be read differs.
+                if self._digest(member, is_stored=True) == digest:
+                    continue
+                if rule is _Rule.PREPARED and self._digest(member) != member.place.initial.get(member.name):
+                    rule = _Rule.RECORDS
+            if rule is not _Rule.LOADED and not has_stepped:
+                self.expected[key] = stored
+            elif rule is _Rule.RECORDS:
+                doubts.append(f"{member.description}, which this process may have made in its own way")
+            else:
+                lost[member.description] = classify_part(type(member.value))
+        return lost, doubts
+
+    def _find_member(self, key: str, rule: _Rule) -> _Member | None:
+        """Return None if an edit has removed the object, or the load has replaced it."""
+        path, _, name = key.rpartition("=")
+        is_data = rule in _DATA_RULES.values()
+        for place in self._places:
+            if place.path == path and _DATA_RULES.get(place.read) is (rule if is_data else None):
+                return _Member(place, name, place.read_members().get(name)) if self._is_state(place, ()) else None
+        return None
+
+
+def _may_differ(member: _Member) -> bool:
+    """Return whether the new value of an attribute is exempt, or only mirrors an item of its dict."""
+    place, name, value = member
+    is_item = issubclass(type(place.value), dict) and place.read is reading.read_attributes and name in place.value
+    return is_item or reading.may_differ(value) or serves_process(value)
