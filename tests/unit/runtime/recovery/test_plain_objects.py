@@ -16,7 +16,7 @@ from scipy.sparse import lil_matrix
 from torch import distributions, nn
 from torch.utils.data import ConcatDataset, DataLoader, DistributedSampler, Subset, TensorDataset
 
-from disttrain_runtime.recovery.tracking import plain
+from disttrain_runtime.recovery.tracking import adapters, plain
 from disttrain_runtime.recovery.tracking.graph import ObjectGraph
 from support.harness.tracked_state import Process, restart
 
@@ -183,6 +183,28 @@ def test_object_that_connects_during_training_is_left_alone():
             owner.value.set("train", "phase", "connected")
 
     assert restart(create_parser, connect)[1].value["train"]["phase"] == "a"
+
+
+@pytest.mark.parametrize("num_items", [0, 1])
+def test_iterator_in_a_plain_object_is_named_only_if_it_advances(num_items):
+    def create():
+        parser = create_parser()
+        parser.numbers = (number for number in range(9))
+        next(parser.numbers)
+        return parser
+
+    _, _, losses = restart(create, lambda owner: [next(owner.value.numbers) for _ in range(num_items)])
+    assert ("the changes to owner.value.numbers" in losses) == bool(losses) == bool(num_items)
+
+
+def test_registered_plain_object_is_restored(monkeypatch):
+    def create():
+        adapters.register_state(study=(study := create_study()))
+        return study
+
+    monkeypatch.setattr(adapters, "_registered", {})
+    old, new, losses = restart(create, lambda owner: run_trial(owner.value))
+    assert (run_trial(new.value), losses) == (run_trial(old.value), {})
 
 
 def test_plain_objects_do_not_change_the_paths_in_stored_states():

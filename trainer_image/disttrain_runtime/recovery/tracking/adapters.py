@@ -17,6 +17,7 @@ from torch.utils.data import DataLoader
 from typing_extensions import override
 
 from disttrain_runtime.errors import UsageError
+from disttrain_runtime.recovery.tracking import plain
 from disttrain_runtime.recovery.tracking.classes import get_package, is_buffer, is_service
 from disttrain_runtime.recovery.tracking.kinds import (
     FRAMEWORKS,
@@ -65,7 +66,8 @@ def has_state_methods(value: object) -> bool:
 def check_restorable(caller: str, name: str, value: object) -> None:
     """Raise `UsageError`, with the name of the calling function, unless a recovery can put an object's state back."""
     is_unreadable = classify(value) in (Kind.VALUE, Kind.ITERATOR, Kind.RESOURCE) or is_native_object(value)
-    if is_unreadable and not (has_state_methods(value) or isinstance(value, nn.Module)):
+    is_plain = classify(value) is Kind.RESOURCE and plain.is_plain(value) and not plain.is_data(value)
+    if is_unreadable and not (is_plain or has_state_methods(value) or isinstance(value, nn.Module)):
         raise UsageError(
             f"{caller} cannot restore {name} in place, because its type is {type(value).__name__}. Keep a number in a "
             "dict, and wrap anything else in an object with state_dict() and load_state_dict()"

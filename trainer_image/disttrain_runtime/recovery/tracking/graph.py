@@ -21,7 +21,7 @@ from typing import Any
 from torch import Tensor, nn
 from torch.utils.data import DataLoader
 
-from disttrain_runtime.recovery.tracking import lazy_imports, plain
+from disttrain_runtime.recovery.tracking import lazy_imports, plain, positions
 from disttrain_runtime.recovery.tracking.adapters import ModuleExtraState
 from disttrain_runtime.recovery.tracking.classes import list_caches, list_slots
 from disttrain_runtime.recovery.tracking.kinds import (
@@ -196,6 +196,9 @@ class ObjectGraph:
                 self._walk_foreign(deque(self._walk_members(list(self._enter_plain(path, self.objects[path])))))
             self.add_rest()
         del self.unentered[num_unentered:]  # Stored states number the objects in this list.
+        for path in self.by_kind[Kind.ITERATOR].keys() - early:
+            if positions.read_progress(self.objects[path]) is None:  # The comparison tells whether it advances.
+                self.remove(path)
         self.late = self.objects.keys() - early
 
     def _enter_plain(self, path: str, value: Any) -> Iterable[tuple[str, Any]]:

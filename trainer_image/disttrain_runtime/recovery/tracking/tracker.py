@@ -360,7 +360,6 @@ class StateTracker:
             f"the position of the iterator {self.describe(path)}"
             for path in self._positions.list_unreadable()
             if not (self.roots.is_restored(self.graph.objects[path]) or is_inside(path, self.covered))
-            if path not in self.graph.late  # The comparison tells whether it has advanced.
         ]
         found += self._untracked.list_lost_set_up()
         if self._other_optimizers is not None:
