@@ -51,12 +51,14 @@ class Reload:
     Attributes:
         datamodule: The state of the data module.
         scalars: The attributes that had changed since the first call, of the module and of the data module.
+        counters: The result of `TrainingSession.pack_counters`, which has any other state, such as a new `Subset`.
     """
 
     epoch: int
     rng: bytes
     datamodule: dict[str, Any]
     scalars: list[dict[str, Any]]
+    counters: bytes
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -110,28 +112,36 @@ class DataTracker:
     def _intercept(self, hook: Callable[[Any], Any]) -> Handler:
         return lambda method, fetcher: hook(fetcher) if fetcher is self._loop._data_fetcher else method(fetcher)
 
-    def set_up(self, set_up: Callable[[], None], position: BatchPosition | None) -> None:
-        """Let Lightning build its loaders if that is due, on the way to a position as it had built them there."""
+    def set_up(self, set_up: Callable[[], None], position: BatchPosition | None, *, is_tracked: bool) -> None:
+        """Let Lightning build its loaders if that is due, on the way to a position as it had built them there.
+
+        Lightning needs them before the session tracks the script's state, so they are built again once `is_tracked`.
+        """
         trainer, loop, earlier = self._trainer, self._loop, self._loop._combined_loader
+        interval = trainer.reload_dataloaders_every_n_epochs
         self._initial_scalars = self._initial_scalars or self._read_scalars()
         if position is not None:
             reload = position.start.reload if isinstance(position.start, ReloadedEpochStart) else None
             # A set-up hook that asks for the length of an epoch has got that of the first one.
-            if reload is None or reload is self._reload or trainer.current_epoch < reload.epoch:
+            if reload is None or (reload is self._reload and not is_tracked) or trainer.current_epoch < reload.epoch:
                 set_up()
             else:
+                if is_tracked:
+                    self._session.preview(reload.counters)
                 self._repeat_reload(set_up, reload)
-        elif earlier is None or not trainer.reload_dataloaders_every_n_epochs:
+        elif earlier is None or not 0 < interval <= trainer.current_epoch - loop._last_train_dl_reload_epoch:
             set_up()
         else:
             pairs = zip(self._read_scalars(), self._initial_scalars, strict=True)
             scalars = [dict(now.items() - initial.items()) for now, initial in pairs]
-            state = self._copy_datamodule()
-            reload = Reload(epoch=trainer.current_epoch, rng=capture_rng(), datamodule=state, scalars=scalars)
-            previous, self._reload = self._reload, reload  # Lightning creates an iterator along with the loader.
+            self._reload = Reload(  # Lightning creates an iterator along with the loader, which records this.
+                epoch=trainer.current_epoch,
+                rng=capture_rng(),
+                datamodule=self._copy_datamodule(),
+                scalars=scalars,
+                counters=self._session.pack_counters(),
+            )
             set_up()
-            if loop._combined_loader is earlier:
-                self._reload = previous
 
     def _repeat_reload(self, set_up: Callable[[], None], reload: Reload) -> None:
         self._reload = reload

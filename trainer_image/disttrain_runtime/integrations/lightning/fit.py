@@ -753,7 +753,8 @@ class FitCall(SessionClient):
         if self._point is not None or (isinstance(self._start, FromSnapshot) and not self._has_started):
             self._read_point()
         if self._scaled_batch is None:
-            self._data.set_up(set_up, None if self._point is None else self._point.own.data)
+            position = None if self._point is None else self._point.own.data
+            self._data.set_up(set_up, position, is_tracked=self._has_started)
         else:
             resize.set_up_scaled_data(set_up, self._trainer, self._scaled_batch, self._session.sizes)
 
