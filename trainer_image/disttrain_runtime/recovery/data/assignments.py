@@ -290,8 +290,10 @@ def _digest_sample(value: Any) -> int:
 
 def _list_sample(value: Any, depth: int) -> Iterator[object]:
     kind = classify_type(type(value))
-    yield value if type(value) in (bool, int, float, str) else type(value).__name__
-    if kind in (Kind.TENSOR, Kind.ARRAY):
+    yield value if type(value) in (bool, int, float) else type(value).__name__
+    if type(value) is str:  # It may be a whole corpus.
+        yield len(value), value[:_MAX_ITEMS]
+    elif kind in (Kind.TENSOR, Kind.ARRAY):
         yield tuple(value.shape), value[(slice(2),) * value.ndim].tolist()
     elif depth < _MAX_SAMPLED_DEPTH:
         if is_container := kind in (Kind.CONTAINER, Kind.TUPLE):
