@@ -57,10 +57,9 @@ def reduce_to_upload(spec: Manifest) -> Manifest:
     """
 
     def reduce(container: Manifest) -> Manifest:
-        limits = raw.obj(raw.obj(container, "resources"), "limits")
-        limits = {name: amount for name, amount in limits.items() if name in _COMPUTE_RESOURCES}
-        requests = raw.obj(raw.obj(container, "resources"), "requests")
-        requests = {name: amount for name, amount in requests.items() if name == "ephemeral-storage"}
+        old = raw.obj(container, "resources")
+        limits = {name: amount for name, amount in raw.obj(old, "limits").items() if name in _COMPUTE_RESOURCES}
+        requests = {name: amount for name, amount in raw.obj(old, "requests").items() if name == "ephemeral-storage"}
         requests |= {name: _choose_request(limits.get(name), amount) for name, amount in UPLOAD_REQUESTS.items()}
         kept = {key: value for key, value in container.items() if key != "ports" and not key.endswith("Probe")}
         return kept | {"resources": {"requests": requests} | ({"limits": limits} if limits else {})}

@@ -42,6 +42,7 @@ def upload_outputs(worker: WorkerEnv, environment: Mapping[str, str], report: Ca
             try:
                 _upload(worker, artifact, environment, report)
                 remaining.remove(artifact)
+                report(Preparation(activity=f"output {artifact.name} is stored in {artifact.uri} and verified"))
             except (TransferError, StoreError, OSError, ValueError) as error:
                 errors.append(f"cannot store output {artifact.name}: {error}")
         if not errors:
