@@ -51,7 +51,7 @@ class Claim:
         )  # fmt: skip
         mounts = {env.INPUT_STORE: mount / "store", env.INPUTS_DIR: self.folder / f"{uid}-{pod}"}
         variables = {name: str(path) for name, path in (mounts | {env.ARTIFACT_SECRETS: self.folder}).items()}
-        variables |= self.hub.env | {"HF_HOME": str(self.folder / "hf"), "_DISTTRAIN_DENIAL_SECONDS": "0"}
+        variables |= self.hub.env | {"HF_HOME": str(self.folder / "hf")}
         return WorkerEnv.from_env(worker.to_env()), build_environment(variables)
 
     def prepare(self, *arguments, **run):
@@ -76,7 +76,8 @@ class Claim:
 
 
 @pytest.fixture
-def claim(tmp_path):
+def claim(tmp_path, monkeypatch):
+    monkeypatch.setenv("_DISTTRAIN_DENIAL_SECONDS", "0")
     with FakeHub() as hub, use_fake_bucket(tmp_path / "cloud") as bucket:
         yield Claim(tmp_path, hub, bucket)
 

@@ -14,8 +14,10 @@ from disttrain_contract.env import RunConfig
 from disttrain_contract.names import UPLOAD_INDEX
 from disttrain_operator.core.actions import CreatePod, DeletePod
 from disttrain_operator.core.conditions import ConditionType, WarningType
-from disttrain_operator.core.model import OutputState
+from disttrain_operator.core.lifecycle.queueing import list_changes
+from disttrain_operator.core.model import ObservedJob, OutputState
 from disttrain_operator.core.warnings import set_warning
+from disttrain_operator.core.workload import FinishWorkload, QueueState, Request, Workload
 from disttrain_operator.manifests.pod import AgentEndpoint, build_pod
 from disttrain_operator.manifests.status import from_wire, to_wire
 from support.raw_objects import make_parsed_job
@@ -86,10 +88,10 @@ def test_version_of_inputs_is_recorded():
     assert from_wire(to_wire(decision.status)).inputs == inputs
 
 
-def plan(status, *pods, local=False, **spec):
+def plan(status, *pods, local=False, kueue=None, **spec):
     run = RunConfig(outputs=(Artifact(name="model", uri=URI, path="out"),))
     job = replace(make_job(workers=2, status=from_wire(to_wire(status)), **spec), run=run)
-    return run_plan(job, *pods, is_local=local)
+    return run_plan(job, *pods, is_local=local, queue=kueue)
 
 
 def uploader(activity="", *, is_blocked=False, **fields):
@@ -143,3 +145,14 @@ def test_resumed_job_uploads_again_and_does_not_train(uploading):
 
 def test_local_run_does_not_wait_for_a_fix(uploading):
     assert condition(plan(uploading, dead(UPLOAD_INDEX), local=True), ConditionType.FAILED).reason == "OutputError"
+
+
+def test_upload_returns_the_quota_and_needs_none(uploading):
+    request = Request(queue="team", count=2)
+    workload = Workload(name="mnist", request=request, has_quota=True, is_admitted=True, granted=2)
+    observed = ObservedJob(
+        job=make_job(workers=2, status=uploading), queue=QueueState(workloads=(workload,), request=request)
+    )
+    assert list_changes(observed) == (FinishWorkload(workload, "Succeeded"),)
+    returned = QueueState(workloads=(replace(workload, finished="Succeeded"),), request=request)
+    assert plan(uploading, kueue=returned).actions == (CreatePod(UPLOAD_INDEX, 1),)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import hashlib
 from collections.abc import Iterator
 from contextlib import contextmanager
+from functools import partial
 from itertools import islice
 from pathlib import Path
 from typing import Protocol
@@ -98,11 +99,13 @@ class HubSource:
     def __init__(self, artifact: Artifact) -> None:
         prefer_bundled_hub()
         try:
-            from huggingface_hub import get_session
+            from huggingface_hub import get_session, set_client_factory
             from huggingface_hub.utils import http_stream_backoff  # noqa: F401 - versions before 1.0 lack it
         except ImportError as error:
             raise TransferError(f"{error}. Install huggingface_hub 1.0 or newer") from None
-        get_session().timeout = _TIMEOUT_SECONDS
+        default = get_session()  # It has no timeout. Its class depends on the version of huggingface_hub.
+        options = {"event_hooks": default.event_hooks, "follow_redirects": True, "timeout": _TIMEOUT_SECONDS}
+        set_client_factory(partial(type(default), **options))
         self._artifact = artifact
         name = artifact.uri.removeprefix(HUB_SCHEME)
         self._kind = "dataset" if name.startswith("datasets/") else "model"
@@ -165,13 +168,13 @@ class HubSource:
         except errors.RevisionNotFoundError:
             revision = self._artifact.revision or "main"
             raise TransferError(f"{subject} has no branch, tag or commit {revision}. Correct revision") from None
-        except errors.RepositoryNotFoundError:
-            raise TransferError(
-                f"{subject} does not exist or is private. Correct storageUri (hf://OWNER/MODEL or "
-                f"hf://datasets/OWNER/DATASET), or {_TOKEN_FIX}"
-            ) from None
         except errors.HfHubHTTPError as error:
             status = error.response.status_code
+            if status in (401, 404):  # The Hub does not reveal whether a private repository exists.
+                raise TransferError(
+                    f"{subject} does not exist or is private. Correct storageUri (hf://OWNER/MODEL or "
+                    f"hf://datasets/OWNER/DATASET), or {_TOKEN_FIX}"
+                ) from None
             if status in (408, 429) or status >= 500:
                 raise TransferError(f"the Hub answers with status {status}", "RemoteUnreachable") from None
             raise TransferError(f"the Hub refuses {subject} with status {status}. Check it, or {_TOKEN_FIX}") from None
