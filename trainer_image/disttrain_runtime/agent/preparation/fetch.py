@@ -87,8 +87,7 @@ class SourceFetcher:
         with tempfile.TemporaryDirectory() as output:
             command = [sys.executable, "-m", git_main.__name__, source.repository, revision, credentials, output]
             code, lines = run_program(command, self.environment)
-            # A running agent reaps all of its children, so the exit code is lost during an update.
-            if code != 0 or not Path(output, git_main.COMMIT).exists():
+            if code != 0:
                 cause = lines[-1] if lines else f"exit code {code}"
                 raise SourceError(f"cannot fetch {source.repository}: {cause}", "\n".join(lines[:-1]))
             with Path(output, git_main.ARCHIVE).open("rb") as archive:

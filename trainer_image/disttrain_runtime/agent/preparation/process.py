@@ -6,6 +6,8 @@ import logging
 import os
 import signal
 import subprocess
+import sys
+import tempfile
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
@@ -13,6 +15,10 @@ from pathlib import Path
 
 logger = logging.getLogger(__name__)
 _KEPT_LINES = 60
+_WRITE_EXIT_CODE = (
+    "import os, sys; os.write(int(sys.argv[1]), b'%d' % os.spawnvp(os.P_WAIT, sys.argv[2], sys.argv[2:]))"
+)
+"""The program's parent. A running agent reaps all of its own children, for which `Popen` then reports success."""
 
 
 def run_program(
@@ -23,9 +29,10 @@ def run_program(
 ) -> tuple[int, list[str]]:
     """Run a program, and return its exit code and the last lines that were logged. An exception kills its processes."""
     lines: deque[str] = deque(maxlen=_KEPT_LINES)
-    with subprocess.Popen(
-        command, env=environment, cwd=directory, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE,
-        stderr=subprocess.STDOUT, text=True, errors="replace", start_new_session=True,
+    with tempfile.TemporaryFile() as exit_code, subprocess.Popen(
+        [sys.executable, "-S", "-c", _WRITE_EXIT_CODE, str(exit_code.fileno()), *command], env=environment,
+        cwd=directory, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True,
+        errors="replace", start_new_session=True, pass_fds=[exit_code.fileno()],
     ) as process:  # fmt: skip
         assert process.stdout is not None
         try:
@@ -36,4 +43,5 @@ def run_program(
             with suppress(ProcessLookupError):
                 os.killpg(process.pid, signal.SIGKILL)
             raise
-    return process.returncode, list(lines)
+        status = process.wait() or -signal.SIGKILL  # It counts only if the parent has not lived to write the code.
+        return int(os.pread(exit_code.fileno(), 16, 0) or status), list(lines)
