@@ -1,4 +1,4 @@
-# Alerts about the operator and about wrong results. docs/admin/monitoring.md, "Alerts", explains how to respond.
+# Alerts about the operator and about jobs. docs/admin/monitoring.md, "Alerts", explains how to respond.
 groups:
   - name: disttrain
     rules:
@@ -56,6 +56,33 @@ groups:
         annotations:
           summary: Some unfinished jobs have no metrics.
           description: "{{ $value }} jobs exceed the chart value metrics.maxJobs. Dashboards and alerts do not see them."
+      - alert: DisttrainJobWaitingForFix
+        # There is no delay, because a job that waits for corrected code holds its GPUs, and then fails.
+        expr: >-
+          max by (job_namespace, job_name, reason) (disttrain_training_failure)
+          and on (job_namespace, job_name) disttrain_training_state{state="WaitingForFix"}
+          or max by (job_namespace, job_name, reason)
+          (label_replace(disttrain_training_state{state="UploadBlocked"}, "reason", "$1", "state", "(.+)"))
+        labels: {severity: warning}
+        annotations:
+          summary: A job cannot continue until someone fixes its program or its outputs.
+          description: "Job {{ $labels.job_namespace }}/{{ $labels.job_name }} waits for a fix after {{ $labels.reason }}."
+      - alert: DisttrainJobFailed
+        expr: >-
+          max by (job_namespace, job_name, reason) (disttrain_training_failure)
+          and on (job_namespace, job_name) disttrain_training_state{state="Failed"}
+        labels: {severity: warning}
+        annotations:
+          summary: A job has failed, and will not be restarted.
+          description: "Job {{ $labels.job_namespace }}/{{ $labels.job_name }} has failed with {{ $labels.reason }}."
+      - alert: DisttrainJobNotRecoverable
+        # A short job has little to lose.
+        expr: max by (job_namespace, job_name, reason) (disttrain_training_unrecoverable)
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: A failure would send a job's training back, or stop it.
+          description: "Job {{ $labels.job_namespace }}/{{ $labels.job_name }} is not recoverable: {{ $labels.reason }}."
       - alert: DisttrainResultProblem
         # The delay leaves time for a recovery to repair NaN weights.
         expr: max by (job_namespace, job_name, reason) (disttrain_training_result_problem) > 0

@@ -16,11 +16,11 @@ from prometheus_client.registry import Collector
 
 from disttrain_contract.messages import EVAL_LOSS_NAMES
 from disttrain_operator.core.admission import CONTROLLER_NAME
-from disttrain_operator.core.conditions import ConditionType, is_true
+from disttrain_operator.core.conditions import ConditionType, find, is_true
 from disttrain_operator.core.lifecycle.finish import is_finished
 from disttrain_operator.core.model import Job, Status, TimeBucket
 from disttrain_operator.core.reporting.goodput import switch_bucket
-from disttrain_operator.core.reporting.summary import list_result_problems
+from disttrain_operator.core.reporting.summary import find_failure_reason, list_result_problems
 from disttrain_operator.manifests.meta import parse_time
 from disttrain_operator.telemetry.metrics import PREFIX
 
@@ -32,6 +32,8 @@ Family = type[GaugeMetricFamily] | type[CounterMetricFamily]
 
 JOB_METRICS: tuple[tuple[str, Family, str, tuple[str, ...]], ...] = (
     ("state", GaugeMetricFamily, "1 for the job's current state.", ("state",)),
+    ("failure", GaugeMetricFamily, "1 for the reason why the job has failed or waits for a fix.", ("reason",)),
+    ("unrecoverable", GaugeMetricFamily, "1 for the reason why a failure would now lose state.", ("reason",)),
     ("result_problem", GaugeMetricFamily, "1 for each reason why the job's model may be wrong.", ("reason",)),
     ("step", GaugeMetricFamily, "Last finished step.", ()),
     ("total_steps", GaugeMetricFamily, "Step at which training ends.", ()),
@@ -104,8 +106,7 @@ def sort_by_priority(jobs: Iterable[Job]) -> list[Job]:
 def list_samples(status: Status, now: datetime) -> Iterator[JobSample]:
     """Yield the samples of one job. Metrics that the program has named are left out, because they are unbounded."""
     yield JobSample("state", 1, (status.state or "New",))
-    for reason in list_result_problems(status):
-        yield JobSample("result_problem", 1, (reason,))
+    yield from _list_problem_samples(status)
     yield JobSample("recoveries", status.recoveries)
     if status.state is not None:
         yield JobSample("ready_workers", status.workers.ready)
@@ -129,6 +130,16 @@ def list_samples(status: Status, now: datetime) -> Iterator[JobSample]:
     yield JobSample("goodput_ratio", ledger.ratio)
     for bucket, seconds in ledger.seconds.items():
         yield JobSample("time_seconds", seconds, (str(bucket),))
+
+
+def _list_problem_samples(status: Status) -> Iterator[JobSample]:
+    if (failure := find_failure_reason(status)) is not None:
+        yield JobSample("failure", 1, (failure,))
+    tested = find(status.conditions, ConditionType.RECOVERABLE)
+    if tested is not None and tested.status == "False" and not is_finished(status) and not _is_suspended(status):
+        yield JobSample("unrecoverable", 1, (tested.reason,))
+    for reason in list_result_problems(status):
+        yield JobSample("result_problem", 1, (reason,))
 
 
 def _count_omitted(jobs: Sequence[Job]) -> Metric:

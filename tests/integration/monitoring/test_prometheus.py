@@ -269,6 +269,24 @@ async def test_each_alert_responds_to_its_fault(  # noqa: PLR0915 - one block pe
     simulator.kube.remove(JOBS, "team", "done")
     active.remove("DisttrainResultProblem")
 
+    # Each of these jobs causes only its own alert.
+    unprotected = inexact | {"type": "Recoverable", "reason": "NotProtected"}
+    hold = {"since": rfc3339(NOW), "reason": "UnusableImage"}
+    failed = inexact | {"type": "Failed", "status": "True", "reason": "UnusableImage"}
+    stages = [
+        ("DisttrainJobWaitingForFix", "waits for a fix after UploadBlocked", "UploadBlocked", [], None),
+        ("DisttrainJobNotRecoverable", "is not recoverable: NotProtected", "Running", [unprotected], None),
+        ("DisttrainJobWaitingForFix", "waits for a fix after UnusableImage", "WaitingForFix", [], hold),
+        ("DisttrainJobFailed", "has failed with UnusableImage", "Failed", [unprotected, failed], hold),
+    ]
+    for name, description, state, conditions, held in stages:
+        status = {"state": state, "conditions": conditions, "hold": held}
+        simulator.kube.put(JOBS, make_raw_job("late", uid="late", status=status))
+        replicas.sync_caches()
+        assert await expect_alert(name) == f"Job team/late {description}."
+        simulator.kube.remove(JOBS, "team", "late")
+        active.remove(name)
+
     for number in range(30):
         simulator.kube.put(JOBS, make_raw_job(f"job-{number}", uid=f"uid-{number}"))
     replicas.sync_caches()
@@ -304,4 +322,5 @@ async def test_each_alert_responds_to_its_fault(  # noqa: PLR0915 - one block pe
     assert await prometheus.query(missed) == {}
     assert (await prometheus.query(missed, time=later))[""] >= 3
     resolved = {"DisttrainQueueStuck", "DisttrainJobMetricsOmitted", "DisttrainResultProblem"}
+    resolved |= {name for name, *_ in stages}
     assert active | resolved | {"DisttrainWatchMissedEvents"} == set(RULES)

@@ -103,6 +103,22 @@ def test_job_that_makes_no_steps_has_no_speed(condition: str, activity: str | No
     assert ("checkpoint_age_seconds" in values) == has_age
 
 
+@pytest.mark.parametrize(
+    ("condition", "activity", "expected"),
+    [
+        ("Running", "productive", {"unrecoverable StateNotCarried"}),
+        ("Suspended", "suspended", set()),
+        ("Succeeded", None, set()),
+        ("Failed", None, {"failure Failed"}),
+    ],
+)
+def test_only_an_active_job_is_unrecoverable(condition: str, activity: str | None, expected: set[str]) -> None:
+    own = {"type": condition, "status": "True", "reason": condition, "lastTransitionTime": CREATED}
+    tested = own | {"type": "Recoverable", "status": "False", "reason": "StateNotCarried"}
+    values = scrape_job(make_job(conditions=[own, tested], goodput={"current": activity, "since": CREATED}))
+    assert {key for key in values if key.startswith(("failure", "unrecoverable"))} == expected
+
+
 def test_checkpoint_from_fast_clock_has_age_zero() -> None:
     checkpoint = {"lastCommitted": {"step": 1, "digest": "d", "time": "2031-01-01T00:00:00Z"}}
     assert scrape_job(make_job(checkpoint=checkpoint))["checkpoint_age_seconds"] == 0
