@@ -112,6 +112,7 @@ CREATED = {
     "Beta": (lambda: distributions.Beta(torch.rand(2), 2.0), evaluate),
     "Independent": (lambda: distributions.Independent(distributions.Normal(torch.rand(2), 1.0), 1), evaluate),
     "transformed": (create_squashed, evaluate),
+    "result of topk": (lambda: torch.rand(4).topk(2), lambda top: top.indices.tolist()),
     "UUID": (uuid.uuid4, str),
     "array of objects": (lambda: np.array([[1], [2, 3]], object), np.ndarray.tolist),
     "sampler": (lambda: DistributedSampler(range(9), 2, 1, seed=5), list),

@@ -191,7 +191,7 @@ def list_values(container: Any) -> Iterable[Any]:
 
 def create_frozen(cls: Any, items: Any) -> Any:
     """Return an object of the kind `TUPLE`, given a dict for a frozendict and otherwise a list."""
-    if cls in (*FROZEN_DICTS, torch.Size):
+    if cls in (*FROZEN_DICTS, torch.Size) or "n_sequence_fields" in vars(cls):  # The latter is a tuple from C code.
         return cls(items)
     return frozenset.__new__(cls, items) if issubclass(cls, frozenset) else tuple.__new__(cls, items)
 
