@@ -9,6 +9,7 @@ import configparser
 import contextvars
 import csv
 import ctypes
+import decimal
 import functools
 import hashlib
 import io
@@ -21,6 +22,7 @@ import random
 import re
 import socket
 import sqlite3
+import struct
 import sys
 import threading
 import time
@@ -254,6 +256,14 @@ HEALTHY = {
     "environment": (lambda: os.environ, lambda v, n: v.update(TEST_STEP=str(n)) if n < 3 else v.pop("TEST_STEP")),
     "autocast": (lambda: torch.autocast("cpu"), enter_twice),
     "last error": (types.SimpleNamespace, lambda v, n: setattr(v, "error", ValueError(n))),
+    "last match": (
+        types.SimpleNamespace,
+        lambda v, n: vars(v).update(match=re.match("a*", "a" * n), keys={n: n}.keys()),
+    ),
+    "dispatch": (lambda: functools.singledispatch(abs), lambda v, n: v([1, 1.0, True][n - 1])),
+    "decimal context": (decimal.Context, lambda v, n: v.divide(1, n)),
+    "neighbors": (lambda: load("sklearn.neighbors.KDTree")([[0.0]]), lambda v, n: v.query([[1.0]] * n)),
+    "system entropy": (random.SystemRandom, lambda v, _: v.random()),
     "global generator": (lambda: [random.random, np.random.rand], lambda v, _: [draw() for draw in v]),
     "values of the process": (create_with_process_values, lambda v, _: v()),
     "constant types": (lambda: [torch.float32, torch.finfo(), np.dtype("f4"), torch.ops.aten.add], lambda *_: None),
@@ -288,6 +298,33 @@ def test_preparation_must_be_made_again_in_the_first_step(again, losses, num_dou
     old, named = train(*change(Native, lambda value, _: count(value, 7)))
     _, lost, doubts = recover(Native, old, lambda owner: count(owner.value, again))
     assert (named, lost, len(doubts)) == ({}, losses, num_doubts)
+
+
+@pytest.mark.parametrize(("first_step", "is_named"), [(3, False), (2, True)])
+def test_late_first_value_is_only_a_doubt_until_it_changes(first_step, is_named):
+    def advance(owner, step):
+        if step >= first_step:
+            owner.value = struct.Struct("i" * step)
+
+    old, named = train(lambda: None, advance)
+    _, losses, doubts = recover(lambda: None, old)
+    assert (named, losses, len(doubts)) == ((LOST, LOST, 0) if is_named else ({}, {}, 1))
+
+
+@pytest.mark.parametrize(
+    ("secret", "value", "losses", "num_doubts"),
+    [("same", (3, "c"), {}, 0), ("same", (3, "x"), LOST, 0), ("other", (3, "c"), {}, 1), ("other", (1, "c"), LOST, 0)],
+)
+def test_later_job_compares_all_but_the_strings(monkeypatch, secret, value, losses, num_doubts):
+    def create(initial=None):
+        (variable := contextvars.ContextVar("pair")).set(initial)
+        return variable
+
+    monkeypatch.setenv(env.JOB_SECRET, "same")
+    saved = train(*change(create, lambda v, n: v.set((n, "abc"[n - 1]))))[0].save()
+    monkeypatch.setenv(env.JOB_SECRET, secret)
+    _, lost, doubts = recover(lambda: create(value), Mock(save=lambda: saved))
+    assert (lost, len(doubts)) == (losses, num_doubts)
 
 
 def test_replaced_object_no_longer_matters():
@@ -327,15 +364,16 @@ def test_state_without_digests_is_checked_as_before():
     assert Process(Native).load(Export.from_state_dict(stored)) == {}
 
 
-def test_digest_of_a_string_needs_the_secret_of_the_job(monkeypatch):
-    def save(create, act, secret):
+def test_string_cannot_be_guessed_without_the_secret_of_the_job(monkeypatch):
+    def save(word, secret):
         monkeypatch.setenv(env.JOB_SECRET, secret)
-        (digest,) = train(*change(create, act))[0].save().digests.values()
-        return digest
+        old, _ = train(*change(lambda: contextvars.ContextVar("password"), lambda v, n: v.set(f"{word}{n}")))
+        (digest,) = old.save().digests.values()
+        return set(digest.split())
 
-    text = [save(lambda: contextvars.ContextVar("word"), lambda v, n: v.set(f"hunter{n}"), key) for key in "aab"]
-    assert text[0] == text[1] != text[2]
-    assert save(Native, count, "a") == save(Native, count, "b")
+    stored = save("hunter", "the job's")
+    assert stored & save("hunter", "a guess") == stored & save("wrong", "a guess")
+    assert stored == save("hunter", "the job's") != save("wrong", "the job's")
 
 
 def test_replaced_tensor_is_freed():

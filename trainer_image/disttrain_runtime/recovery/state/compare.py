@@ -28,9 +28,11 @@ from disttrain_runtime.serialization.digests import summarize_names
 
 Claims = Collection[tuple[int, str | None]]
 """What the carriers have: the ID of an object or of its `__dict__`, and one of its attributes or None for its body."""
-_SLOW_SECONDS = 0.02
+_QUICK_SECONDS, _SLOW_SECONDS = 0.001, 0.02
 _MAX_TIME_FRACTION = 0.002
-"""An object that takes longer than `_SLOW_SECONDS` to read gets this fraction of the time, until it has changed."""
+"""The unchanged objects that are not quick to read get this fraction of the time, if they are slow together."""
+_UNSET = (None, Digester({}).digest(None))
+"""The initial digests of an attribute that the set-up has not given a value."""
 
 
 class _Rule(enum.Enum):
@@ -40,6 +42,8 @@ class _Rule(enum.Enum):
     """The load must restore it."""
     PREPARED = "prepared"
     """Only the first step has changed it, so the next process may do the same on first use."""
+    LAZY = "lazy"
+    """It had no value and has got one only once. The script probably assigns it on first use, so it is only a doubt."""
     NUMBERS = "numbers"
     """It is a numeric member of a dataset, which the script may compute again on its way to the position."""
     RECORDS = "records"
@@ -78,8 +82,10 @@ class Comparison:
         walk = self._walk = Walk(graph, is_restored)
         self._places, self._paths = walk.places, walk.paths
         self._unchecked: dict[Place, str] = {}
-        self._prepared: dict[str, str] = {}
-        """The digests of the changes that the first review has found, as long as they stay the same."""
+        self._first: dict[str, str] = {}
+        """The first digest that was seen of each change, or an empty string once it has had another."""
+        self._prepared: Collection[str] = ()
+        """The keys of the changes that the first review has found."""
         self._num_reviews = self._step = 0
         self.expected: dict[str, str] = {}
         for place in self._places:
@@ -100,29 +106,38 @@ class Comparison:
         except Exception as error:  # An object may fail in any way when it is read.
             place.due_at, self._unchecked[place] = math.inf, f"{place.path} (reading it raised {type(error).__name__})"
 
-    def _digest(self, member: _Member, *, is_stored: bool = False) -> str:
-        rule = _DATA_RULES.get(member.place.read)
-        if is_stored and rule is _Rule.NUMBERS:
-            return samples.digest_numbers(member.value)
-        digester = Digester({} if rule else self._paths, is_portable=is_stored)
-        digest = digester.digest_body(member.value) if member.name == BODY else digester.digest(member.value)
-        return seal_digest(digest) if is_stored and digester.has_text else digest
+    def _digest(self, member: _Member, **options: bool) -> str:
+        digester = Digester({} if member.place.read in _DATA_RULES else self._paths, **options)
+        return digester.digest_body(member.value) if member.name == BODY else digester.digest(member.value)
 
-    def _list_changes(self, claims: Claims) -> Iterator[tuple[_Member, str]]:
-        """Yield each changed member that no carrier has, with its digest."""
+    def _digest_for_state(self, member: _Member) -> list[str]:
+        """Return a digest without the strings and, if there are any, the name of the job's key and a keyed digest."""
+        if member.place.read is samples.read_numbers:
+            return [samples.digest_numbers(member.value)]
+        plain, full = (self._digest(member, is_portable=True, omits_text=flag) for flag in (True, False))
+        return [plain] if plain == full else [plain, seal_digest(""), seal_digest(full)]
+
+    def _list_changes(self, claims: Claims) -> list[tuple[_Member, str]]:
+        """Return each changed member that no carrier has, with its digest."""
         now = time.monotonic()
+        found: list[tuple[_Member, str]] = []
+        idle: dict[Place, float] = {}
         for place in [each for each in self._walk.list_touched() if each.due_at <= now]:
             began, changes = time.monotonic(), []
             with suppress(Exception):  # Another thread may be changing it.
                 changes = [each for each in self._compare_members(place, claims) if self._is_state(place, claims)]
             earlier, place.seconds = place.seconds, time.monotonic() - began
             seconds = min(earlier, place.seconds)  # A single slow read may be a pause of the process.
-            if seconds > _SLOW_SECONDS and not changes:
-                place.due_at = max(place.due_at, began + seconds / _MAX_TIME_FRACTION)
-            elif seconds > _SLOW_SECONDS and _DATA_RULES.get(place.read) is _Rule.RECORDS:
-                place.due_at, self._unchecked[place] = math.inf, changes.pop()[0].description
+            if not changes and seconds > _QUICK_SECONDS:
+                idle[place] = seconds
+            elif changes and seconds > _SLOW_SECONDS and place.read is samples.read_records:
+                place.due_at, self._unchecked[place] = math.inf, changes[0][0].description
                 continue
-            yield from changes
+            found += changes
+        if (seconds := sum(idle.values())) > _SLOW_SECONDS:
+            for place in idle:
+                place.due_at = max(place.due_at, now + seconds / _MAX_TIME_FRACTION)
+        return found
 
     def _compare_members(self, place: Place, claims: Claims) -> Iterator[tuple[_Member, str]]:
         members = place.read_members()
@@ -152,30 +167,33 @@ class Comparison:
         return True
 
     def _choose_rule(self, member: _Member, digest: str) -> _Rule:
-        if self._prepared.get(member.key) != digest:
-            self._prepared.pop(member.key, None)
-        is_prepared = member.key in self._prepared and self._num_reviews > 1
-        return _DATA_RULES.get(member.place.read, _Rule.PREPARED if is_prepared else _Rule.LOADED)
+        if member.place.read in _DATA_RULES:
+            return _DATA_RULES[member.place.read]
+        if self._first.setdefault(member.key, digest) != digest:
+            self._first[member.key] = ""
+            return _Rule.LOADED
+        if member.key in self._prepared and self._num_reviews > 1:
+            return _Rule.PREPARED
+        return _Rule.LAZY if member.place.initial.get(member.name) in _UNSET else _Rule.LOADED
 
     def review(self, step: int, claims: Claims) -> dict[str, Deviation]:
         """Describe the changes that a recovery from a step would lose, each with its kind."""
         self._num_reviews += step != self._step
         self._step = step
-        changes = list(self._list_changes(claims))
+        rules = [(member, self._choose_rule(member, digest)) for member, digest in self._list_changes(claims)]
         if self._num_reviews <= 1:
-            self._prepared = {member.key: digest for member, digest in changes}
+            self._prepared = {member.key for member, _ in rules}
             return {}
-        lost = (member for member, digest in changes if self._choose_rule(member, digest) is _Rule.LOADED)
-        return {member.description: classify_part(type(member.value)) for member in lost}
+        return {member.description: classify_part(type(member.value)) for member, rule in rules if rule is _Rule.LOADED}
 
     def digest_changes(self, claims: Claims) -> dict[str, str]:
-        """Return the digests for a state. One that includes a string is keyed with the job's secret."""
+        """Return the digests for a state. None lets anybody without the job's secret guess a string."""
         digests = {}
         for member, digest in self._list_changes(claims):
-            stored = "unreadable"
+            stored = ["unreadable"]
             with suppress(Exception):  # The next process then finds a difference.
-                stored = self._digest(member, is_stored=True)
-            digests[member.key] = f"{self._choose_rule(member, digest).value} {stored}"
+                stored = self._digest_for_state(member)
+            digests[member.key] = " ".join([self._choose_rule(member, digest).value, *stored])
         return digests | self.expected
 
     def list_unchecked(self, claims: Claims) -> list[str]:
@@ -198,17 +216,18 @@ class Comparison:
         lost, doubts = {}, []
         expected, self.expected = self.expected, {}
         for key, stored in expected.items():
-            rule, digest = _Rule(stored.partition(" ")[0]), stored.partition(" ")[2]
-            if (member := self._find_member(key, rule)) is None:
+            name, *saved = stored.split()
+            if (member := self._find_member(key, rule := _Rule(name))) is None:
                 continue
+            is_doubt = rule in (_Rule.LAZY, _Rule.RECORDS)
             with suppress(Exception):  # An object that can no longer be read differs.
-                if self._digest(member, is_stored=True) == digest:
+                if (own := self._digest_for_state(member)) == saved:
                     continue
-                if rule is _Rule.PREPARED and self._digest(member) != member.place.initial.get(member.name):
-                    rule = _Rule.RECORDS
+                is_doubt |= own[0] == saved[0] and own[1:2] != saved[1:2]  # A later job cannot compare the strings.
+                is_doubt |= rule is _Rule.PREPARED and self._digest(member) != member.place.initial.get(member.name)
             if rule is not _Rule.LOADED and not has_stepped:
                 self.expected[key] = stored
-            elif rule is _Rule.RECORDS:
+            elif is_doubt:
                 doubts.append(f"{member.description}, which this process may have made in its own way")
             else:
                 lost[member.description] = classify_part(type(member.value))

@@ -46,10 +46,11 @@ _TABLE = {
     Exemption.CONNECTION: (
         "_io._IOBase", "tempfile", "_socket", "_ssl", r"http(x\d?)?", "urllib3", "_?asyncio", "subprocess", "sqlite3",
         "psutil", "fsspec", "os._Environ", "numpy.memmap", "torch.*distributed_c10d", "sqlalchemy", "grpc",
-        "optuna.storages.(journal|_rdb|_grpc)",
+        "optuna.storages.(journal|_rdb|_grpc)", "random.SystemRandom",
     ),
     Exemption.CACHE: (
-        "functools._lru_cache_wrapper", "weakref.ReferenceType", "datasets", "evaluate", "triton",
+        "functools(._lru_cache_wrapper|$)", "weakref.ReferenceType", "datasets", "evaluate", "triton",
+        "re.Match", "builtins.dict_(keys|values|items)", "decimal.Context", "sklearn.neighbors.*Tree",
         "torch.(_dynamo|_ops|storage)", "transformers.core_model_loading", "pybind11.*function_record.*",
     ),
     Exemption.FRAMEWORK: (

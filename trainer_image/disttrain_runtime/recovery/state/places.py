@@ -176,6 +176,7 @@ class Walk:
         has_body = (may_be_left_out or kind not in (Kind.CONTAINER, Kind.TUPLE)) and reading.find_native_base(
             cls
         ) is not None
+        has_body &= not reading.may_differ(value)
         self._add_object(Place(path, value, parent, scope=scope, ignored=ignored, has_body=has_body))
 
     def _add_object(self, place: Place) -> None:

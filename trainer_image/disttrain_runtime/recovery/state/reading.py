@@ -132,6 +132,8 @@ def read_body(value: Any) -> Any:
     if cls is contextvars.ContextVar:
         return [value.get(None)]
     with suppress(TypeError, ValueError, BufferError), memoryview(value) as view:
+        if view.format.endswith("c"):  # Characters may be a secret.
+            return str(_hash_buffer(view))
         return _read_items(value.ravel().tolist()) if view.format == "O" else _hash_buffer(view)
     with suppress(Exception):  # An object may refuse in any way.
         if cls is not types.MethodType and cls is not types.BuiltinFunctionType:  # They would be looked up by name.
@@ -179,22 +181,21 @@ class Digester:
         paths: The paths of the objects of the set-up, by their IDs.
         is_portable: Whether another process must get the same digest. Otherwise a tensor is not read, because it counts
             its own changes.
-
-    Attributes:
-        has_text: Whether a string was read, which may be a secret.
+        omits_text: Whether to leave out the contents of strings, which may be secrets.
     """
 
-    def __init__(self, paths: Mapping[int, str], *, is_portable: bool = False) -> None:
+    def __init__(self, paths: Mapping[int, str], *, is_portable: bool = False, omits_text: bool = False) -> None:
         self._paths = paths
         self._is_portable = is_portable
         self._known: dict[int, tuple[str, object]] = {}
-        self.has_text = False
+        self._omits_text = omits_text
 
     def digest(self, value: Any, depth: int = 0) -> str:
         """Return the digest of a value."""
         cls = type(value)
         if cls in SCALARS:
-            self.has_text |= cls in (str, bytes)
+            if self._omits_text and cls in (str, bytes):
+                return cls.__name__
             return xxhash.xxh3_64_hexdigest(marshal.dumps(value if value == value else "nan", 2))
         if issubclass(cls, PurePath | range):
             return self.digest(str(value))
