@@ -14,6 +14,7 @@ pytestmark = pytest.mark.torch
 EXPORTED = {
     "stages": [("stages.0.",), ("stages.1.",)],
     "interleaved": [("stages.0.", "stages.2."), ("stages.1.", "stages.3.")],
+    "tensor+fsdp": [("up.", "down.", "decay")],
 }
 
 
@@ -39,7 +40,9 @@ def interrupt_at(job, step, number, *ranks):
     assert not job.start(interrupt) and mark.exists()
 
 
-@pytest.mark.parametrize(("case", "ranks"), [("stages", 2), ("interleaved", 2), ("manual-tensor+ddp", 4)])
+@pytest.mark.parametrize(
+    ("case", "ranks"), [("stages", 2), ("interleaved", 2), ("manual-tensor+ddp", 4), ("tensor+fsdp", 4)]
+)
 def test_recovers_from_each_source(tmp_path, capfd, case, ranks):
     job = submit(tmp_path, case, "10 25 32", ranks=ranks, snapshot_every_steps=5)
     interrupt_at(job, 10, signal.SIGKILL, 1)
