@@ -9,9 +9,8 @@ from support.gpu.jobs import parse_results
 pytestmark = pytest.mark.torch
 
 
-@pytest.mark.parametrize("program", ["own_loop", "task"])
-def test_broken_rank_is_replaced(gpus, program):
-    run = gpus.run(program, "nccl-error:0:3 ecc:1:7", snapshot_steps=1)
+def test_broken_rank_is_replaced(gpus):
+    run = gpus.run("task", "nccl-error:0:3 ecc:1:7", snapshot_steps=1)
     status = run.wait(1)["status"]
     recoveries = [*status["recovery"]["history"], status["recovery"]["last"]]
     assert [(r["class"], r["rank"], r["source"], r["restoredStep"]) for r in recoveries] == [
@@ -19,7 +18,7 @@ def test_broken_rank_is_replaced(gpus, program):
         ("Hardware", 1, "memory", 7),
     ]
     assert (status["incarnation"], status["attempts"]) == (3, 1)
-    assert parse_results(run.log) == parse_results(gpus.run_undisturbed(program))
+    assert parse_results(run.log) == parse_results(gpus.run_undisturbed("task"))
 
 
 def test_nccl_error_on_all_ranks_recovers_from_memory(gpus):

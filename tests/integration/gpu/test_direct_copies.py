@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-import subprocess
-
 import pytest
 
 from support.gpu.jobs import PROGRAMS, USES_REAL_GPUS, build_gpu_environment
 from support.harness.local_run import WORKER_PYTHON, build_environment
+from support.harness.warm_python import run_python
 
 pytestmark = pytest.mark.torch
 
@@ -23,4 +22,4 @@ def test_direct_copies(tmp_path):
     if not USES_REAL_GPUS:
         checks += ["host_copies_only_samples", "plain_copy_takes_over", "failed_background_copy_is_discarded"]
     env = build_environment(build_gpu_environment(1 if USES_REAL_GPUS else 2))
-    subprocess.run([WORKER_PYTHON, PROGRAMS / "direct_copies.py", *checks], env=env, cwd=tmp_path, check=True)
+    run_python([WORKER_PYTHON, PROGRAMS / "direct_copies.py", *checks], env=env, cwd=tmp_path, timeout=300)

@@ -6,7 +6,7 @@ import signal
 
 import pytest
 
-from support.gpu.jobs import list_restored_snapshots, parse_evaluations, parse_results, simulator_only
+from support.gpu.jobs import USES_REAL_GPUS, list_restored_snapshots, parse_evaluations, parse_results, simulator_only
 from support.harness.local_run import ONE_POD
 
 pytestmark = pytest.mark.torch
@@ -32,21 +32,22 @@ def test_ranks_that_the_watchdog_ends_recover_from_memory(gpus):
     assert parse_results(run.log) == parse_results(gpus.run_undisturbed("own_loop"))
 
 
-@simulator_only
 @pytest.mark.parametrize(
-    ("program", "faults", "steps"),
+    ("program", "faults"),
     [
-        ("hf_trainer", "kill-rank-zero:0:6 kill-in-validation:1:8 link-error:1:12", [6, 8, 12]),
-        ("lightning_fit", "link-error:1:4 kill-rank-zero:0:6 kill-in-validation:1:12", [4, 6, 12]),
+        ("hf_trainer", {6: "kill-rank-zero:0", 8: "kill-in-validation:1", 12: "link-error:1"}),
+        ("lightning_fit", {4: "link-error:1", 6: "kill-rank-zero:0", 12: "kill-in-validation:1"}),
     ],
     ids=["hf_trainer", "lightning_fit"],
 )
-def test_buffers_and_metrics_are_intact(gpus, program, faults, steps):
-    run = gpus.run(program, faults, snapshot_steps=1)
+def test_buffers_and_metrics_are_intact(gpus, program, faults):
+    if USES_REAL_GPUS:  # Only the simulator can break a link.
+        faults = {step: fault for step, fault in faults.items() if not fault.startswith("link-error")}
+    run = gpus.run(program, " ".join(f"{fault}:{step}" for step, fault in faults.items()), snapshot_steps=1)
     expected = gpus.run_undisturbed(program)
     assert parse_results(run.log) == parse_results(expected)
     assert parse_evaluations(run.log) == parse_evaluations(expected)
-    assert list_restored_snapshots(run.log) == steps
+    assert list_restored_snapshots(run.log) == list(faults)
 
 
 def test_snapshot_is_stored_if_peer_dies_during_stop(gpus):

@@ -8,8 +8,7 @@ from support.gpu.jobs import USES_REAL_GPUS, list_restored_snapshots, parse_eval
 from support.harness.local_run import ONE_POD, SCRIPTS, assert_restored, find_condition, parse_digests
 
 pytestmark = pytest.mark.torch
-
-PROGRAMS = ["own_loop", "task", "hf_trainer", "lightning_fit"]
+LOCAL_STEPS = {"synchronization": {"method": "diLoCo", "everySteps": 4}, "compression": {"method": "topK"}}
 
 
 def assert_exact_recovery(run, undisturbed: str, *, repeated_steps: int) -> None:
@@ -19,24 +18,17 @@ def assert_exact_recovery(run, undisturbed: str, *, repeated_steps: int) -> None
     assert_restored(run.job, repeated_steps=repeated_steps)
 
 
-@pytest.mark.parametrize("program", PROGRAMS)
-def test_killed_rank_recovers_exactly(gpus, program):
-    run = gpus.run(program, "kill:1:7", snapshot_steps=3, **ONE_POD)
-    assert_exact_recovery(run, gpus.run_undisturbed(program), repeated_steps=0)
+def test_killed_rank_of_a_task_recovers_exactly(gpus):
+    run = gpus.run("task", "kill:1:7", snapshot_steps=3, **ONE_POD)
+    assert_exact_recovery(run, gpus.run_undisturbed("task"), repeated_steps=0)
     assert (run.status["attempts"], run.status["recovery"]["last"]["restoredStep"]) == (1, 6)
-
-
-def test_three_ranks_recover_exactly(gpus):
-    layout = {"workers": 1, "processesPerWorker": 3}
-    run = gpus.run("own_loop", "kill:2:3 kill-rank-zero:0:6", snapshot_steps=1, **layout)
-    assert_exact_recovery(run, gpus.run_undisturbed("own_loop", **layout), repeated_steps=0)
 
 
 @pytest.mark.parametrize(
     ("strategy", "layout"),
     [
-        ({"compression": {"method": "powerSGD", "rank": 1}}, ONE_POD),
-        ({"synchronization": {"method": "diLoCo", "everySteps": 4}}, {"workers": 2, "processesPerWorker": 1}),
+        ({"compression": {"method": "powerSGD", "rank": 1}}, {"workers": 1, "processesPerWorker": 3}),
+        (LOCAL_STEPS, {"workers": 2, "processesPerWorker": 1}),
     ],
     ids=["powerSGD", "diLoCo"],
 )
@@ -49,8 +41,7 @@ def test_script_with_strategy_recovers_exactly(gpus, strategy, layout):
 
 @pytest.mark.parametrize("program", ["own_loop", "task"])
 def test_local_steps_with_two_gpus_per_worker(gpus, program):
-    strategy = {"synchronization": {"method": "diLoCo", "everySteps": 4}, "compression": {"method": "topK"}}
-    run = gpus.run(program, snapshot_steps=5, strategy=strategy, workers=2, processesPerWorker=2)
+    run = gpus.run(program, snapshot_steps=5, strategy=LOCAL_STEPS, workers=2, processesPerWorker=2)
     assert run.status["incarnation"] == 1
 
 

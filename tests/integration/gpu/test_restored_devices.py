@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-import subprocess
-
 import pytest
 
 from support.gpu.jobs import PROGRAMS, USES_REAL_GPUS, build_gpu_environment, list_restored_snapshots, parse_results
 from support.harness.local_run import WORKER_PYTHON, build_environment, find_condition
+from support.harness.warm_python import run_python
 
 pytestmark = pytest.mark.torch
 
@@ -25,7 +24,7 @@ def test_state_of_one_process(tmp_path):
     if not USES_REAL_GPUS:
         checks += ["other_streams_are_awaited", "posted_receive_does_not_block"]
     env = build_environment(build_gpu_environment(2))
-    subprocess.run([WORKER_PYTHON, PROGRAMS / "restored_devices.py", *checks], env=env, cwd=tmp_path, check=True)
+    run_python([WORKER_PYTHON, PROGRAMS / "restored_devices.py", *checks], env=env, cwd=tmp_path, timeout=300)
 
 
 @pytest.mark.parametrize("layout", ["split", "second"])

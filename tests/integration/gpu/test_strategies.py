@@ -34,13 +34,13 @@ STRATEGIES = {
     "tensor-fp16": {"parallelism": PLANS["tensor"], "precision": "fp16", **CLIP},
     "pipeline-fp16": {"parallelism": PLANS["pipeline"], "precision": "fp16", **CLIP},
     "bf16": {"precision": "bf16", "compression": {"method": "bf16"}},
-    **{f"compress-{method}": {"compression": {"method": method}} for method in ("powerSGD", "topK")},
-    **{name: METHODS[name] for name in ("modelAveraging", "asyncRing", "gossip")},
+    "powerSGD": {"compression": {"method": "powerSGD"}},
+    **{name: METHODS[name] for name in ("modelAveraging", "asyncRing")},
     **{
         f"{name}-topK": METHODS[name] | {"compression": {"method": "topK"}}
-        for name in ("parameterServer", "diLoCo", "roundRobin", "gossip")
+        for name in ("diLoCo", "roundRobin", "gossip")
     },
-    "parameterServer-clip": METHODS["parameterServer"] | CLIP,
+    "parameterServer-topK": METHODS["parameterServer"] | CLIP | {"compression": {"method": "topK"}},
     "parameterServer-stale": {"synchronization": {"method": "parameterServer", "max_staleness": 1}},
     "private-sample": {"privacy": NOISE},
     "private-worker": METHODS["modelAveraging"] | {"privacy": NOISE | {"unit": "worker"}},

@@ -28,7 +28,7 @@ from disttrain_runtime.errors import TaskError
 from disttrain_runtime.task import Task
 from disttrain_runtime.task.strategies import make_strategy
 from support.full_state import gather_full_state
-from support.harness.gloo_group import run_on_ranks
+from support.harness.gloo_group import run_on_shared_ranks
 from support.harness.gloo_ranks import Ranks
 from support.scenarios.reference import assert_matches_reference, find_differences, train_reference
 from support.scenarios.strategies import JoinGroup, RankTrainer
@@ -224,7 +224,7 @@ def train_each_use(join_group: JoinGroup, config: StrategyConfig, uses: list[str
 @pytest.mark.parametrize("name", ["full", "tensor"])
 def test_closures_train_like_plain_loop_or_are_refused(name: str) -> None:
     working, refused = ["clamp", "aux-loss", "pre-hook"], ["ema", "penalty", "state-dict"]
-    for results in run_on_ranks(2, train_each_use, PARTITIONED[name], working + refused):
+    for results in run_on_shared_ranks(2, train_each_use, PARTITIONED[name], working + refused):
         assert results[: len(working)] == [""] * len(working)
         assert all(result.startswith("Task: a hook") for result in results[len(working) :]), results
 

@@ -12,7 +12,7 @@ import torch
 
 from disttrain_contract.strategy import Compression, Parallelism, StrategyConfig, Synchronization
 from disttrain_runtime.task.strategies.sync.parameter_server.synchronizer import SYNC_EVERY_STEPS
-from support.harness.gloo_group import run_on_ranks
+from support.harness.gloo_group import run_on_shared_ranks
 from support.scenarios.strategies import measure_bytes_per_step, run_each
 
 pytestmark = [pytest.mark.torch, pytest.mark.timeout(120)]
@@ -27,7 +27,7 @@ BF16 = Compression(method="bf16", error_feedback=False)
 def measure_total(world: int, steps: int, *configs: StrategyConfig) -> list[float]:
     """Return the bytes per step of each strategy, summed over the ranks."""
     task = {"width": WIDTH, "batch_size": 8, "samples": 48, "steps": 2 * SYNC_EVERY_STEPS}
-    sent = run_on_ranks(world, run_each, dict(enumerate(configs)), measure_bytes_per_step, task, steps)
+    sent = run_on_shared_ranks(world, run_each, dict(enumerate(configs)), measure_bytes_per_step, task, steps)
     return [sum(by_rank[index] for by_rank in sent) for index in range(len(configs))]
 
 
@@ -37,7 +37,7 @@ def test_sharded_stage_gathers_once_per_step() -> None:
         shard: StrategyConfig(parallelism=Parallelism(stages=2, microbatches=4, shard=shard), max_grad_norm=0.5)
         for shard in ("none", "full")
     }
-    for sent in run_on_ranks(4, run_each, configs, measure_bytes_per_step, {"width": 2048}, 4):
+    for sent in run_on_shared_ranks(4, run_each, configs, measure_bytes_per_step, {"width": 2048}, 4):
         assert sent["full"] == pytest.approx(sent["none"], rel=0.05)
 
 
@@ -45,7 +45,7 @@ def test_sharded_stage_gathers_once_per_step() -> None:
 def test_fsdp_gathers_in_bf16() -> None:
     """Two gathers of half the size and one reduce-scatter in fp32 send two thirds of the bytes."""
     configs = {name: StrategyConfig(parallelism=Parallelism(shard="full"), precision=name) for name in ("fp32", "bf16")}
-    sent, _ = run_on_ranks(2, run_each, configs, measure_bytes_per_step, {"width": 1024}, 3)
+    sent, _ = run_on_shared_ranks(2, run_each, configs, measure_bytes_per_step, {"width": 1024}, 3)
     assert sent["bf16"] / sent["fp32"] == pytest.approx(2 / 3, rel=0.05)
 
 

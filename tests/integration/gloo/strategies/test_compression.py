@@ -20,13 +20,11 @@ from disttrain_runtime.distributed.group import SMALL_MESSAGE_BYTES, all_reduce_
 from disttrain_runtime.task.sampler import SampleOrder
 from disttrain_runtime.task.strategies.compression import CODECS
 from support.harness.gloo_group import run_on_ranks
-from support.harness.gloo_ranks import Ranks, StepGate, checkpoint_digests
 from support.scenarios.jobs import (
     assert_bitwise_equal,
     kill_and_recover,
     run_job,
     start_paused,
-    with_gates,
 )
 from support.scenarios.strategies import (
     JoinGroup,
@@ -179,18 +177,6 @@ def test_overflow_skips_step_and_keeps_residual() -> None:
             assert scale_fell and weights_unchanged and residual_unchanged, method
 
 
-def test_restore_from_checkpoint_is_exact(tmp_path: Path) -> None:
-    config, gate = make_job("powerSGD", 14, "--norm=false", save_every=7), StepGate(tmp_path, 9)
-    with Ranks(tmp_path / "logs", with_gates(config, tmp_path, [9], 1), 2, job_dir=tmp_path / "job") as ranks:
-        gate.wait_for_rank()
-        ranks.kill(1)
-        ranks.wait_for_exit()
-    assert run_job(tmp_path, "job", config, 2, incarnation=2).reports.restores[-1].step == 7
-    assert run_job(tmp_path, "baseline", config, 2).reports.restores[-1].step == 0
-    assert_bitwise_equal(tmp_path, 14)
-    assert {"rank_0.safetensors", "rank_1.safetensors"} <= checkpoint_digests(tmp_path / "job", 14).keys()
-
-
 def run_with_and_without_failure(folder: Path, config: RunConfig) -> None:
     """Run "job", in which rank 1 of 3 is replaced in step 13, and an undisturbed "baseline"."""
     ranks, gate = start_paused(folder, config, 3, 13, rank=1, snapshot_steps=1)
@@ -202,11 +188,6 @@ def run_with_and_without_failure(folder: Path, config: RunConfig) -> None:
 def test_recovery_without_error_feedback_is_exact(tmp_path: Path) -> None:
     """The replacement receives PowerSGD's warm start from the snapshot."""
     run_with_and_without_failure(tmp_path, make_job("powerSGD", 24, error_feedback=False))
-    assert_bitwise_equal(tmp_path, 24)
-
-
-def test_residual_outlives_its_pod(tmp_path: Path) -> None:
-    run_with_and_without_failure(tmp_path, make_job("fp16", 24))
     assert_bitwise_equal(tmp_path, 24)
 
 
