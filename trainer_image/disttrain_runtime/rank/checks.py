@@ -37,6 +37,8 @@ class Deviation(StrEnum):
     """Training draws other random numbers from the same distribution, which is equally valid."""
     CHOSEN = "chosen"
     """The user has asked for the change, by editing the program or with a setting."""
+    UNCERTAIN = "uncertain"
+    """An object differs that may be a cache as well as state. Training continues, and the repeated steps decide."""
     REPORTING = "reporting"
     """Only what the program reports differs, such as a log, a progress bar or a logged mean."""
 

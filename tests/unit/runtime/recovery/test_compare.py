@@ -189,13 +189,14 @@ def recover(create, old, first_step=lambda _: None):
 def test_change_is_restored_or_named(kind):
     create, advance, observe = KINDS[kind]
     old, named = train(create, advance)
-    new, losses, _ = recover(create, old)
+    new, losses, doubts = recover(create, old)
     expected = observe(old.owner.value)
     assert expected != observe(create())
     if observe(new.owner.value) == expected:
-        assert (named, losses) == ({}, {})
+        assert (named, losses, doubts) == ({}, {}, [])
     else:
-        assert Deviation.INCOMPLETE in named.values() and Deviation.INCOMPLETE in losses.values()
+        assert named
+        assert losses or doubts
 
 
 def create_logger():
@@ -278,53 +279,49 @@ def test_healthy_object_is_not_named(kind):
     assert (named, *recover(create, old)[1:]) == ({}, {}, [])
 
 
-LOST = {"the changes to owner.value": Deviation.INCOMPLETE}
+NAMED = {"the changes to owner.value": Deviation.UNCERTAIN}
+DOUBTS = ["the changes to owner.value, which may have been lost"]
 
 
-def test_change_is_named_from_the_second_review():
-    assert [train(*change(Native, count), steps)[1] for steps in (1, 2)] == [{}, LOST]
-    assert recover(Native, train(*change(Native, count), 1)[0], lambda owner: count(owner.value, 1))[1] == LOST
+def test_change_is_named_from_the_second_review_and_leaves_the_state_complete():
+    assert [train(*change(Native, count), steps)[1] for steps in (1, 2)] == [{}, NAMED]
+    old, _ = train(*change(Native, count), 1)
+    assert recover(Native, old, lambda owner: count(owner.value, 1))[1:] == ({}, DOUBTS)
 
 
-def test_change_that_the_framework_restores_is_no_loss():
+def test_change_that_the_framework_restores_is_no_doubt():
     old, _ = train(*change(Native, count))
-    new = Process(Native)
-    new.owner.value.count = 3
-    assert new.load(old.save()) == {}
+    assert recover(lambda: Native(3), old)[1:] == ({}, [])
 
 
-@pytest.mark.parametrize(("again", "losses", "num_doubts"), [(7, {}, 0), (8, {}, 1), (0, LOST, 0)])
-def test_preparation_must_be_made_again_in_the_first_step(again, losses, num_doubts):
+@pytest.mark.parametrize(("again", "doubts"), [(7, []), (8, DOUBTS), (0, DOUBTS)])
+def test_preparation_may_be_made_again_in_the_first_step(again, doubts):
     old, named = train(*change(Native, lambda value, _: count(value, 7)))
-    _, lost, doubts = recover(Native, old, lambda owner: count(owner.value, again))
-    assert (named, lost, len(doubts)) == ({}, losses, num_doubts)
+    assert (named, *recover(Native, old, lambda owner: count(owner.value, again))[1:]) == ({}, {}, doubts)
 
 
-@pytest.mark.parametrize(("first_step", "is_named"), [(3, False), (2, True)])
-def test_late_first_value_is_only_a_doubt_until_it_changes(first_step, is_named):
+@pytest.mark.parametrize(("first_step", "expected"), [(3, {}), (2, NAMED)])
+def test_late_first_value_is_not_named_until_it_changes(first_step, expected):
     def advance(owner, step):
         if step >= first_step:
             owner.value = struct.Struct("i" * step)
 
     old, named = train(lambda: None, advance)
-    _, losses, doubts = recover(lambda: None, old)
-    assert (named, losses, len(doubts)) == ((LOST, LOST, 0) if is_named else ({}, {}, 1))
+    assert (named, *recover(lambda: None, old)[1:]) == (expected, {}, DOUBTS)
 
 
 @pytest.mark.parametrize(
-    ("secret", "value", "losses", "num_doubts"),
-    [("same", (3, "c"), {}, 0), ("same", (3, "x"), LOST, 0), ("other", (3, "c"), {}, 1), ("other", (1, "c"), LOST, 0)],
+    ("secret", "value", "doubts"), [("same", "c", []), ("same", "x", DOUBTS), ("other", "c", DOUBTS)]
 )
-def test_later_job_compares_all_but_the_strings(monkeypatch, secret, value, losses, num_doubts):
+def test_later_job_cannot_compare_strings(monkeypatch, secret, value, doubts):
     def create(initial=None):
-        (variable := contextvars.ContextVar("pair")).set(initial)
+        (variable := contextvars.ContextVar("word")).set(initial)
         return variable
 
     monkeypatch.setenv(env.JOB_SECRET, "same")
-    saved = train(*change(create, lambda v, n: v.set((n, "abc"[n - 1]))))[0].save()
+    saved = train(*change(create, lambda v, n: v.set("abc"[n - 1])))[0].save()
     monkeypatch.setenv(env.JOB_SECRET, secret)
-    _, lost, doubts = recover(lambda: create(value), Mock(save=lambda: saved))
-    assert (lost, len(doubts)) == (losses, num_doubts)
+    assert recover(lambda: create(value), Mock(save=lambda: saved))[1:] == ({}, doubts)
 
 
 def test_replaced_object_no_longer_matters():
@@ -335,7 +332,7 @@ def test_replaced_object_no_longer_matters():
             owner.value = None
 
     old, named = train(Native, advance)
-    assert (named, recover(Native, old)[1]) == ({}, {})
+    assert (named, *recover(Native, old)[1:]) == ({}, {}, [])
 
 
 def test_ignored_object_is_not_compared(monkeypatch):
@@ -361,7 +358,7 @@ def test_unreadable_object_is_reported_as_unchecked():
 def test_state_without_digests_is_checked_as_before():
     stored = train(*change(Native, count))[0].save().state_dict()
     assert stored.pop("digests")
-    assert Process(Native).load(Export.from_state_dict(stored)) == {}
+    assert recover(Native, Mock(save=lambda: Export.from_state_dict(stored)))[1:] == ({}, [])
 
 
 def test_string_cannot_be_guessed_without_the_secret_of_the_job(monkeypatch):

@@ -194,8 +194,12 @@ def test_iterator_in_a_plain_object_is_named_only_if_it_advances(num_items):
         next(parser.numbers)
         return parser
 
-    _, _, losses = restart(create, lambda owner: [next(owner.value.numbers) for _ in range(num_items)])
-    assert ("the changes to owner.value.numbers" in losses) == bool(losses) == bool(num_items)
+    process = Process(create)
+    process.state.find_problems(1)
+    for _ in range(num_items):
+        next(process.owner.value.numbers)
+    named = process.state.find_problems(2)
+    assert ("the changes to owner.value.numbers" in named) == bool(named) == bool(num_items)
 
 
 def test_registered_plain_object_is_restored(monkeypatch):

@@ -3,7 +3,7 @@
 It takes a digest of each attribute and of the body of every reachable object when the set-up ends. A state stores the
 digests of those that have changed since and that no carrier has, and the next process compares its own objects with
 them. They agree only if something else has restored them, such as a hook of the framework. `exempt` has the one table
-of the objects that may differ.
+of the objects that may differ. That table cannot list every cache, so most differences are only doubts.
 
 A snapshot reads little, because an object is not hashed again while it refers to the very same objects.
 """
@@ -19,7 +19,6 @@ from typing import Any, NamedTuple
 
 from disttrain_runtime.rank.checks import Deviation
 from disttrain_runtime.recovery.state import reading, samples
-from disttrain_runtime.recovery.state.carriers.base import classify_part
 from disttrain_runtime.recovery.state.places import PIPELINE, Place, Walk, serves_process
 from disttrain_runtime.recovery.state.reading import BODY, Digester, UnreadableError
 from disttrain_runtime.recovery.tracking.credentials import seal_digest
@@ -41,15 +40,15 @@ class _Rule(enum.Enum):
     LOADED = "loaded"
     """The load must restore it."""
     PREPARED = "prepared"
-    """Only the first step has changed it, so the next process may do the same on first use."""
-    LAZY = "lazy"
-    """It had no value and has got one only once. The script probably assigns it on first use, so it is only a doubt."""
+    """It has changed only once, in the first step or from no value. The next process may do the same on first use."""
     NUMBERS = "numbers"
     """It is a numeric member of a dataset, which the script may compute again on its way to the position."""
     RECORDS = "records"
-    """It is another container in a dataset. Loading may have changed its items too, so a difference is only a doubt."""
+    """It is another container in a dataset. Loading may have changed its items too."""
 
 
+_ENFORCED = frozenset({_Rule.NUMBERS})
+"""The rules under which a difference makes the state incomplete. Under the others, it is reported as unchecked."""
 _DATA_RULES: dict[object, _Rule] = {samples.read_numbers: _Rule.NUMBERS, samples.read_records: _Rule.RECORDS}
 
 
@@ -110,12 +109,12 @@ class Comparison:
         digester = Digester({} if member.place.read in _DATA_RULES else self._paths, **options)
         return digester.digest_body(member.value) if member.name == BODY else digester.digest(member.value)
 
-    def _digest_for_state(self, member: _Member) -> list[str]:
-        """Return a digest without the strings and, if there are any, the name of the job's key and a keyed digest."""
+    def _digest_for_state(self, member: _Member) -> str:
+        """Return a digest for another process. If it includes a string, it is keyed with the job's secret."""
         if member.place.read is samples.read_numbers:
-            return [samples.digest_numbers(member.value)]
+            return samples.digest_numbers(member.value)
         plain, full = (self._digest(member, is_portable=True, omits_text=flag) for flag in (True, False))
-        return [plain] if plain == full else [plain, seal_digest(""), seal_digest(full)]
+        return plain if plain == full else seal_digest(full)
 
     def _list_changes(self, claims: Claims) -> list[tuple[_Member, str]]:
         """Return each changed member that no carrier has, with its digest."""
@@ -172,9 +171,9 @@ class Comparison:
         if self._first.setdefault(member.key, digest) != digest:
             self._first[member.key] = ""
             return _Rule.LOADED
-        if member.key in self._prepared and self._num_reviews > 1:
-            return _Rule.PREPARED
-        return _Rule.LAZY if member.place.initial.get(member.name) in _UNSET else _Rule.LOADED
+        is_first_value = member.place.initial.get(member.name) in _UNSET
+        is_from_first_step = member.key in self._prepared and self._num_reviews > 1
+        return _Rule.PREPARED if is_first_value or is_from_first_step else _Rule.LOADED
 
     def review(self, step: int, claims: Claims) -> dict[str, Deviation]:
         """Describe the changes that a recovery from a step would lose, each with its kind."""
@@ -184,16 +183,17 @@ class Comparison:
         if self._num_reviews <= 1:
             self._prepared = {member.key for member, _ in rules}
             return {}
-        return {member.description: classify_part(type(member.value)) for member, rule in rules if rule is _Rule.LOADED}
+        kind = Deviation.INCOMPLETE if _Rule.LOADED in _ENFORCED else Deviation.UNCERTAIN
+        return {member.description: kind for member, rule in rules if rule is _Rule.LOADED}
 
     def digest_changes(self, claims: Claims) -> dict[str, str]:
         """Return the digests for a state. None lets anybody without the job's secret guess a string."""
         digests = {}
         for member, digest in self._list_changes(claims):
-            stored = ["unreadable"]
+            stored = "unreadable"
             with suppress(Exception):  # The next process then finds a difference.
                 stored = self._digest_for_state(member)
-            digests[member.key] = " ".join([self._choose_rule(member, digest).value, *stored])
+            digests[member.key] = f"{self._choose_rule(member, digest).value} {stored}"
         return digests | self.expected
 
     def list_unchecked(self, claims: Claims) -> list[str]:
@@ -216,21 +216,18 @@ class Comparison:
         lost, doubts = {}, []
         expected, self.expected = self.expected, {}
         for key, stored in expected.items():
-            name, *saved = stored.split()
+            name, _, saved = stored.partition(" ")
             if (member := self._find_member(key, rule := _Rule(name))) is None:
                 continue
-            is_doubt = rule in (_Rule.LAZY, _Rule.RECORDS)
             with suppress(Exception):  # An object that can no longer be read differs.
-                if (own := self._digest_for_state(member)) == saved:
+                if self._digest_for_state(member) == saved:
                     continue
-                is_doubt |= own[0] == saved[0] and own[1:2] != saved[1:2]  # A later job cannot compare the strings.
-                is_doubt |= rule is _Rule.PREPARED and self._digest(member) != member.place.initial.get(member.name)
             if rule is not _Rule.LOADED and not has_stepped:
                 self.expected[key] = stored
-            elif is_doubt:
-                doubts.append(f"{member.description}, which this process may have made in its own way")
+            elif rule in _ENFORCED:
+                lost[member.description] = Deviation.INCOMPLETE
             else:
-                lost[member.description] = classify_part(type(member.value))
+                doubts.append(f"{member.description}, which may have been lost")
         return lost, doubts
 
     def _find_member(self, key: str, rule: _Rule) -> _Member | None:

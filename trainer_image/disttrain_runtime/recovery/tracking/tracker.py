@@ -17,7 +17,7 @@ from torch.optim import Optimizer
 from torch.utils.data import DataLoader
 
 from disttrain_runtime.rank.checks import Deviation
-from disttrain_runtime.recovery.state.carriers.base import Carrier, LostEntryError
+from disttrain_runtime.recovery.state.carriers.base import Carrier, LostEntryError, classify_part
 from disttrain_runtime.recovery.state.carriers.containers import Containers, Items
 from disttrain_runtime.recovery.state.carriers.state_dicts import StateDicts
 from disttrain_runtime.recovery.state.carriers.streams import Contents, OpenedFiles, Positions
@@ -151,6 +151,7 @@ class StateTracker:
         """
         for carrier in self._carriers:
             carrier.find_changes(is_full=is_full, is_deep=is_deep)
+        self._untracked.find_changes(is_full=is_full, is_deep=is_deep)
 
     def _forget_unreachable(self) -> None:
         """Drop the initial tensors that the script has replaced, as in an average that is not in place."""
@@ -364,7 +365,13 @@ class StateTracker:
         found += self._untracked.list_lost_set_up()
         if self._other_optimizers is not None:
             found += self._other_optimizers.list_lost(self._is_optimizer_carried)
-        return dict.fromkeys(found, Deviation.INCOMPLETE)
+        return dict.fromkeys(found, Deviation.INCOMPLETE) | {
+            f"{self.describe(path)} (a {type(part).__name__} cannot be copied)": classify_part(type(part))
+            for path, part in self._untracked.find_unreadable(
+                self._list_changed_foreign(), self._contents.values
+            ).items()
+            if not is_inside(path, self.covered)
+        }
 
     def _is_optimizer_carried(self, optimizer: Optimizer) -> bool:
         """Return whether a new optimizer has been copied, or is inside one of the client's."""
