@@ -36,7 +36,7 @@ for name in MODULES:
     importlib.import_module(name)
 
 # The runtime takes the imported helpers of the tests for the user's code, and each rank would parse them again.
-importlib.import_module("disttrain_runtime.recovery.lineage").describe_user_code()
+importlib.import_module("disttrain_runtime.recovery.restore.lineage").describe_user_code()
 
 # Otherwise each rank's garbage collector would traverse, and thereby copy, all of these objects.
 gc.freeze()

@@ -14,9 +14,9 @@ from typing import Any
 import torch
 
 from disttrain_runtime.checkpoint.memory_file import Label
-from disttrain_runtime.recovery.rank_state import export_weights, load_weights
 from disttrain_runtime.recovery.snapshots.deferred import DeferredState
 from disttrain_runtime.recovery.snapshots.state_file import StateFile
+from disttrain_runtime.recovery.state.rank_state import export_weights, load_weights
 from disttrain_runtime.serialization.packed import FlatState, PackedState
 
 TRIALS = 7

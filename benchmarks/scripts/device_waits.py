@@ -15,7 +15,7 @@ from typing import Any
 
 from benchmarks.report import Report
 from benchmarks.scripts.results import TargetResult, create_work_directory, publish
-from disttrain_runtime.recovery.sync import FIRST_REVIEWS
+from disttrain_runtime.recovery.sync.points import FIRST_REVIEWS
 from support.gpu.waits import find_added_waits, select_ordinary
 
 Sample = dict[str, Any]

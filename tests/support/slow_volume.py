@@ -12,7 +12,7 @@ import time
 from pathlib import Path
 
 from disttrain_runtime.rank.heartbeat import STEP_LISTENERS
-from disttrain_runtime.recovery import sync
+from disttrain_runtime.recovery.sync import points as sync
 
 CONTROL = Path(os.environ["CONTROL"])
 

@@ -20,7 +20,7 @@ from disttrain_runtime.rank.checks import RecoveryChecks
 from disttrain_runtime.recovery.data import recorder, states
 from disttrain_runtime.recovery.data.passes import IdleWorkers, has_unknown_workers
 from disttrain_runtime.recovery.data.recorder import DataRecorder, EpochSource
-from disttrain_runtime.recovery.rank_state import capture_rng, restore_rng
+from disttrain_runtime.recovery.state.rank_state import capture_rng, restore_rng
 
 pytestmark = pytest.mark.torch
 

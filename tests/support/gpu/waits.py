@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
-from disttrain_runtime.recovery.sync import FIRST_REVIEWS
+from disttrain_runtime.recovery.sync.points import FIRST_REVIEWS
 from support.gpu.simulator import build_simulator_environment
 from support.harness.local_run import LocalRun, build_environment
 from support.harness.warm_python import run_python

@@ -25,14 +25,14 @@ from disttrain_runtime.checkpoint.memory_file import FILES_PER_RANK
 from disttrain_runtime.distributed.group import SoloGroup
 from disttrain_runtime.rank.checks import RecoveryChecks
 from disttrain_runtime.rank.heartbeat import Heartbeat
-from disttrain_runtime.recovery import sync
-from disttrain_runtime.recovery.check import Reviewer
+from disttrain_runtime.recovery.checks.review import Reviewer
 from disttrain_runtime.recovery.client import Capture
-from disttrain_runtime.recovery.rank_state import export_weights
 from disttrain_runtime.recovery.snapshots import deferred, snapshots, state_file
 from disttrain_runtime.recovery.snapshots.background import BackgroundCopy
 from disttrain_runtime.recovery.snapshots.pod import PodMemory
 from disttrain_runtime.recovery.snapshots.saved import CHECKSUMS_KEY
+from disttrain_runtime.recovery.state.rank_state import export_weights
+from disttrain_runtime.recovery.sync import points as sync
 from disttrain_runtime.recovery.tracking.records import CheckedState
 from disttrain_runtime.recovery.tracking.tracker import StateRoots
 from disttrain_runtime.serialization.digests import digest_state

@@ -27,11 +27,11 @@ from disttrain_runtime.checkpoint.memory_file import FILES_PER_RANK, LABEL_BYTES
 from disttrain_runtime.distributed.linked_group import LinkedGroup
 from disttrain_runtime.errors import PeerGoneError, PeerStoppedError, TrainingStopped
 from disttrain_runtime.rank.heartbeat import Heartbeat
-from disttrain_runtime.recovery import sync
 from disttrain_runtime.recovery.snapshots import placement, snapshots, state_file
 from disttrain_runtime.recovery.snapshots.pod import PodMemory
 from disttrain_runtime.recovery.snapshots.snapshots import Snapshots
-from disttrain_runtime.recovery.sync import SyncPoints
+from disttrain_runtime.recovery.sync import points as sync
+from disttrain_runtime.recovery.sync.points import SyncPoints
 from disttrain_runtime.recovery.tracking.records import PackedRecord
 from disttrain_runtime.system.memory import MemoryLimit
 from disttrain_runtime.system.syscalls import memfd_create

@@ -42,7 +42,7 @@ def open_logs():
 
 
 def write_files(step):
-    from disttrain_runtime.recovery import sync
+    from disttrain_runtime.recovery.sync import points as sync
 
     sync.MAX_FOLLOW_FRACTION = 0  # Otherwise the clock decides which saves a snapshot follows.
     if os.environ["RANK"] != "0":

@@ -6,11 +6,11 @@ import torch
 import torch.distributed as dist
 
 from disttrain_runtime.checkpoint.framework.calls import CallIdentity, hash_description
-from disttrain_runtime.recovery import script_group
 from disttrain_runtime.recovery.client import Capture, SaveReason, SessionClient, TrainingCall
-from disttrain_runtime.recovery.rank_state import capture_rng, from_bytes, restore_rng, to_bytes
-from disttrain_runtime.recovery.save import read_state_file, write_state_file
+from disttrain_runtime.recovery.restore import script_group
+from disttrain_runtime.recovery.saving.save import read_state_file, write_state_file
 from disttrain_runtime.recovery.session import TrainingSession, connect_for_training
+from disttrain_runtime.recovery.state.rank_state import capture_rng, from_bytes, restore_rng, to_bytes
 from disttrain_runtime.recovery.tracking.tracker import StateRoots
 
 

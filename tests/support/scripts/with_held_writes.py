@@ -17,8 +17,8 @@ import time
 
 from disttrain_runtime.checkpoint import deferred_files
 from disttrain_runtime.rank.heartbeat import STEP_LISTENERS
-from disttrain_runtime.recovery import sync
 from disttrain_runtime.recovery.snapshots import snapshots
+from disttrain_runtime.recovery.sync import points as sync
 
 MODE = sys.argv[1]
 IS_FIRST = os.environ["DISTTRAIN_INCARNATION"] == "1"

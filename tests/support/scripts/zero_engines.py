@@ -15,7 +15,7 @@ import torch
 from torch import nn
 
 from disttrain_runtime.errors import RecoveryError, StateMismatchError
-from disttrain_runtime.recovery.save import write_directly
+from disttrain_runtime.recovery.saving.save import write_directly
 from disttrain_runtime.recovery.snapshots.state_file import StateFile
 from disttrain_runtime.recovery.tracking.records import CheckedState
 from disttrain_runtime.recovery.tracking.tracker import StateRoots

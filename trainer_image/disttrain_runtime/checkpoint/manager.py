@@ -1,8 +1,8 @@
 """`CheckpointManager`: restores, schedules and commits the checkpoints of a training call, in any format.
 
 The ranks write their files into a draft. Rank zero then commits it: a background thread makes the files durable, adds
-the manifest and renames the draft under the fence. Nothing here is collective. `recovery.save` and `recovery.find`
-broadcast the results of rank zero.
+the manifest and renames the draft under the fence. Nothing here is collective. `recovery.saving.save` and
+`recovery.restore.find` broadcast the results of rank zero.
 """
 
 from __future__ import annotations
@@ -64,7 +64,7 @@ SLOW_SAVE_SECONDS = 600.0
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class StartingPoint:
-    """The result of the search on the volume. `recovery.find` turns it into a `Start` for the clients.
+    """The result of the search on the volume. `recovery.restore.find` turns it into a `Start` for the clients.
 
     Attributes:
         path: The directory of a verified checkpoint, or the checkpoint that the script named, or None.

@@ -73,7 +73,7 @@ ATTACHMENTS = (
     Attachment(Feature.TRAINER, "transformers.trainer", "disttrain_runtime.integrations.transformers", True),
     Attachment(Feature.LIGHTNING, "lightning.pytorch", _LIGHTNING, True),
     Attachment(Feature.LIGHTNING, "pytorch_lightning", _LIGHTNING, True),
-    Attachment(Feature.PROTECT, _PROTECT, "disttrain_runtime.recovery.script_group", True),
+    Attachment(Feature.PROTECT, _PROTECT, "disttrain_runtime.recovery.restore.script_group", True),
 )
 
 _LOOPS = Attachment(Feature.LOOPS, "torch", "disttrain_runtime.integrations.loops.attach", True)

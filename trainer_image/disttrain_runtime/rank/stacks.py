@@ -20,7 +20,7 @@ _COLLECTIVE_FILES = re.compile(
 _WAITING_CALLS = re.compile(r"\.(wait|synchronize|item|tolist|cpu)\(")
 """Calls without a Python frame of their own that wait for a collective, or for a GPU that is running one."""
 _LOCK_FILES = re.compile(r"/(threading|queue|selectors|socket|concurrent/futures/_base)\.py$")
-_RUNTIME_FILES = re.compile(r"/disttrain_runtime/(distributed/|recovery/(coordinator\.py|snapshots/))")
+_RUNTIME_FILES = re.compile(r"/disttrain_runtime/(distributed/|recovery/(sync/coordinator\.py|snapshots/))")
 
 Stack = tuple[tuple[str, int], ...]
 """The file and the line of each frame, with the innermost first."""

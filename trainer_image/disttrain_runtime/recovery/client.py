@@ -15,7 +15,7 @@ from torch import Tensor
 from disttrain_contract.messages import Finding
 from disttrain_runtime.checkpoint.framework import CallIdentity
 from disttrain_runtime.rank import privacy
-from disttrain_runtime.recovery.save import CheckpointSaver, Draft, TakenSnapshot
+from disttrain_runtime.recovery.saving.save import CheckpointSaver, Draft, TakenSnapshot
 
 
 class PlainResume(Enum):

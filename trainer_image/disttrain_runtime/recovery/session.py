@@ -51,7 +51,7 @@ from disttrain_runtime.rank.reporting import configure_logging
 from disttrain_runtime.rank.runtime import RankRuntime
 from disttrain_runtime.rank.step_timer import TIMER, Part
 from disttrain_runtime.rank.training_start import StartKind
-from disttrain_runtime.recovery.check import MAX_UNCHECKED_SKIPS, Reviewer
+from disttrain_runtime.recovery.checks.review import MAX_UNCHECKED_SKIPS, Reviewer
 from disttrain_runtime.recovery.client import (
     Finished,
     Fresh,
@@ -65,26 +65,26 @@ from disttrain_runtime.recovery.client import (
     get_checkpoint_path,
     is_from_memory,
 )
-from disttrain_runtime.recovery.completeness import CompletenessGuard
 from disttrain_runtime.recovery.damage.handler import FindingHandler
-from disttrain_runtime.recovery.edits import OriginCheck, describe_program
-from disttrain_runtime.recovery.find import StateFinder
 from disttrain_runtime.recovery.global_batch import GroupSizes
-from disttrain_runtime.recovery.job_directory import open_job_directory
-from disttrain_runtime.recovery.lineage import encode_origin
-from disttrain_runtime.recovery.load import StateRestorer
-from disttrain_runtime.recovery.lockstep import Lockstep, RanksSeparatedError
 from disttrain_runtime.recovery.repeats.check import MEMORY_ROWS, VOLUME_ROWS, RepeatCheck
 from disttrain_runtime.recovery.repeats.difference import DifferenceTest
 from disttrain_runtime.recovery.repeats.history import StepHistory, VolumeHistory
-from disttrain_runtime.recovery.save import CheckpointSaver, Draft
-from disttrain_runtime.recovery.script_group import has_replaced_frozen_weights
-from disttrain_runtime.recovery.script_save_meter import ScriptSaveMeter
+from disttrain_runtime.recovery.restore.completeness import CompletenessGuard
+from disttrain_runtime.recovery.restore.edits import OriginCheck, describe_program
+from disttrain_runtime.recovery.restore.find import StateFinder
+from disttrain_runtime.recovery.restore.lineage import encode_origin
+from disttrain_runtime.recovery.restore.load import StateRestorer
+from disttrain_runtime.recovery.restore.script_group import has_replaced_frozen_weights
+from disttrain_runtime.recovery.saving.job_directory import open_job_directory
+from disttrain_runtime.recovery.saving.save import CheckpointSaver, Draft
+from disttrain_runtime.recovery.saving.script_save_meter import ScriptSaveMeter
 from disttrain_runtime.recovery.script_strategy import ScriptStrategy, StrategyTarget, create_script_strategy
 from disttrain_runtime.recovery.snapshots.pod import get_pod_memory
 from disttrain_runtime.recovery.snapshots.snapshots import Snapshots
 from disttrain_runtime.recovery.status import CallStatus
-from disttrain_runtime.recovery.sync import SyncPoints
+from disttrain_runtime.recovery.sync.lockstep import Lockstep, RanksSeparatedError
+from disttrain_runtime.recovery.sync.points import SyncPoints
 from disttrain_runtime.recovery.tracking.records import CheckedState, StateRecord
 from disttrain_runtime.recovery.tracking.tracker import StateRoots
 from disttrain_runtime.serialization.digests import compute_joint_checksum

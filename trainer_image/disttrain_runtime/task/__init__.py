@@ -21,7 +21,7 @@ from torch.optim.lr_scheduler import LRScheduler
 
 from disttrain_contract.messages import EVAL_LOSS
 from disttrain_runtime.errors import TaskError
-from disttrain_runtime.recovery.stateful import Stateful
+from disttrain_runtime.recovery.state.stateful import Stateful
 from disttrain_runtime.torch_compat.pytree import register_pytree_node, tree_leaves
 
 Loss = Callable[[Any, Any], Tensor]

@@ -21,7 +21,7 @@ from torch import Tensor, nn
 from torch.utils.data import DataLoader, DistributedSampler
 
 from disttrain_runtime.rank.identity import remove_times
-from disttrain_runtime.recovery.rank_state import to_bytes
+from disttrain_runtime.recovery.state.rank_state import to_bytes
 
 _MAX_OBJECTS = 20_000
 _MAX_BYTES = 8 * 1024 * 1024

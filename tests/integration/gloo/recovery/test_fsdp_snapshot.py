@@ -14,8 +14,8 @@ from torch.distributed.tensor import DTensor
 
 from disttrain_runtime.distributed.group import SoloGroup
 from disttrain_runtime.rank.checks import RecoveryChecks
-from disttrain_runtime.recovery.dtensors import clone_state
-from disttrain_runtime.recovery.save import write_directly
+from disttrain_runtime.recovery.saving.save import write_directly
+from disttrain_runtime.recovery.state.dtensors import clone_state
 from disttrain_runtime.recovery.tracking.records import CheckedState
 from disttrain_runtime.recovery.tracking.tracker import StateRoots
 from support.harness.gloo_group import run_on_ranks

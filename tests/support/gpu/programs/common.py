@@ -16,9 +16,9 @@ import torch
 import torch.distributed as dist
 
 from disttrain_runtime.distributed.linked_group import LinkedGroup
-from disttrain_runtime.recovery.dtensors import get_local_tensor
 from disttrain_runtime.recovery.snapshots.snapshots import Snapshots
 from disttrain_runtime.recovery.snapshots.state_file import StateFile
+from disttrain_runtime.recovery.state.dtensors import get_local_tensor
 
 CASES = os.environ.get("TEST_CASES", "").split()
 JOB = Path(os.environ["DISTTRAIN_JOB_DIR"])

@@ -10,8 +10,8 @@ from torch import nn
 
 from disttrain_runtime.distributed import other_streams
 from disttrain_runtime.distributed.group import SoloGroup
-from disttrain_runtime.recovery.rank_state import capture_rng, join_parts, preserve_rng, restore_rng, split_parts
 from disttrain_runtime.recovery.snapshots.state_file import StateFile
+from disttrain_runtime.recovery.state.rank_state import capture_rng, join_parts, preserve_rng, restore_rng, split_parts
 from disttrain_runtime.recovery.tracking.contents import read_contents
 from disttrain_runtime.recovery.tracking.encoding import Decoder, Encoder
 from disttrain_runtime.recovery.tracking.graph import ObjectGraph

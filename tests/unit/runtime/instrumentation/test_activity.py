@@ -39,7 +39,7 @@ def test_traffic_is_movement(size: int, moves: int) -> None:
 
 
 @pytest.mark.torch
-@pytest.mark.parametrize("module", ["distributed.group", "recovery.coordinator", "recovery.snapshots.pod"])
+@pytest.mark.parametrize("module", ["distributed.group", "recovery.sync.coordinator", "recovery.snapshots.pod"])
 def test_lock_in_runtime_module_is_a_wait_for_ranks(module: str) -> None:
     caller = importlib.import_module(f"disttrain_runtime.{module}")
     assert is_runtime_wait(((threading.__file__, 1), (str(caller.__file__), 1), ("train.py", 1)))

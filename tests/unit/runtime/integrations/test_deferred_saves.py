@@ -12,7 +12,7 @@ from transformers import GPT2Config, GPT2LMHeadModel, Trainer, TrainingArguments
 
 from disttrain_runtime.checkpoint import deferred_files
 from disttrain_runtime.integrations.transformers.deferred_saves import defer_large_files
-from disttrain_runtime.recovery.save import write_directly
+from disttrain_runtime.recovery.saving.save import write_directly
 from disttrain_runtime.recovery.snapshots.saved import SavedSnapshot
 from disttrain_runtime.recovery.snapshots.state_file import StateFile
 from disttrain_runtime.serialization.packed import FlatState, PackedState

@@ -6,7 +6,7 @@ from unittest.mock import Mock
 import pytest
 
 from disttrain_runtime.rank import script_files
-from disttrain_runtime.recovery import completeness
+from disttrain_runtime.recovery.restore import completeness
 from disttrain_runtime.training_calls.loop_common.outside_input import OutsideInput
 
 pytestmark = pytest.mark.torch

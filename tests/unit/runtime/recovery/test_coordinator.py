@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 
 from disttrain_runtime.distributed import links
 from disttrain_runtime.distributed.linked_group import LinkedGroup
-from disttrain_runtime.recovery.coordinator import StepCoordinator
+from disttrain_runtime.recovery.sync.coordinator import StepCoordinator
 from support.harness.linked_ranks import link_threads, run_ranks
 
 pytestmark = pytest.mark.torch

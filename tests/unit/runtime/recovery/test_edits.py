@@ -16,9 +16,9 @@ from disttrain_runtime.checkpoint.framework.calls import CallIdentity, flatten_s
 from disttrain_runtime.errors import MixedSettingsError, RecoveryError, RunChangedError
 from disttrain_runtime.rank import searches
 from disttrain_runtime.rank.input_files import InputFile
-from disttrain_runtime.recovery import edits, lineage
 from disttrain_runtime.recovery.client import Finished, FromScript, FromSnapshot
-from disttrain_runtime.recovery.lineage import Lineage, decode_origin, encode_origin
+from disttrain_runtime.recovery.restore import edits, lineage
+from disttrain_runtime.recovery.restore.lineage import Lineage, decode_origin, encode_origin
 
 pytestmark = pytest.mark.torch
 SNAPSHOT = FromSnapshot(step=20, world_size=1)

@@ -13,13 +13,13 @@ from disttrain_runtime.checkpoint.memory_file import Label
 from disttrain_runtime.config import JobIdentity
 from disttrain_runtime.distributed.group import SoloGroup
 from disttrain_runtime.instrumentation.observer import ScriptObserver
-from disttrain_runtime.recovery import check
+from disttrain_runtime.recovery.checks import review as check
 from disttrain_runtime.recovery.client import FromSnapshot, PlainResume
-from disttrain_runtime.recovery.comparison import Comparison
 from disttrain_runtime.recovery.damage.loss_scale import LossScale, ScaleTrend
 from disttrain_runtime.recovery.damage.suspects import Vote
-from disttrain_runtime.recovery.find import StateFinder
+from disttrain_runtime.recovery.restore.find import StateFinder
 from disttrain_runtime.recovery.session import TrainingSession
+from disttrain_runtime.recovery.sync.agreement import Comparison
 from disttrain_runtime.recovery.tracking.records import CheckedState
 
 pytestmark = pytest.mark.torch

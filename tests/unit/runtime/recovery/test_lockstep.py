@@ -4,7 +4,7 @@ from dataclasses import replace
 
 import pytest
 
-from disttrain_runtime.recovery.lockstep import Place, find_absent_rank
+from disttrain_runtime.recovery.sync.lockstep import Place, find_absent_rank
 
 WAITING = Place(rank=1, step=8, points=8, gates=3, has_left=True, is_blocked=True, collectives={"0": 20})
 OTHER = replace(WAITING, rank=0, gates=2, has_left=False, is_blocked=False)

@@ -11,7 +11,7 @@ import numpy as np
 import pytest
 import torch
 
-from disttrain_runtime.recovery.rank_state import USED_IMPORTS, capture_rng, restore_rng
+from disttrain_runtime.recovery.state.rank_state import USED_IMPORTS, capture_rng, restore_rng
 from disttrain_runtime.recovery.tracking import import_seeds
 from disttrain_runtime.recovery.tracking.encoding import Encoded
 from disttrain_runtime.recovery.tracking.tracker import StateRoots, StateTracker

@@ -7,7 +7,7 @@ import pytest
 from disttrain_contract.losses import EMPTY_SAMPLE, Quantity, StepOutcome
 from disttrain_contract.rollback import Repetition
 from disttrain_runtime.recovery.repeats import noise
-from disttrain_runtime.recovery.stop import has_time_for_steps
+from disttrain_runtime.recovery.sync.stop import has_time_for_steps
 
 pytestmark = pytest.mark.torch
 

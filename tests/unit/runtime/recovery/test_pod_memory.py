@@ -19,7 +19,7 @@ from disttrain_runtime.errors import TransferError
 from disttrain_runtime.recovery.snapshots import placement
 from disttrain_runtime.recovery.snapshots.saved import SavedSnapshot
 from disttrain_runtime.recovery.snapshots.snapshots import Snapshots
-from disttrain_runtime.recovery.sync import SyncPoints
+from disttrain_runtime.recovery.sync.points import SyncPoints
 from support.harness.linked_ranks import link_threads
 from support.scenarios.snapshot_faults import LARGE, Fault, Job, Layout, draw_schedule, find_lost_snapshot, open_job
 
@@ -169,7 +169,7 @@ def test_drain_on_a_slow_link(volume: str, step: int, generations: int) -> None:
 
 @pytest.mark.parametrize("is_hanging", [False, True])
 def test_drain_skips_checkpoint_while_volume_hangs(monkeypatch: pytest.MonkeyPatch, is_hanging: bool) -> None:
-    monkeypatch.setattr("disttrain_runtime.recovery.stop_save.is_volume_hanging", lambda: is_hanging)
+    monkeypatch.setattr("disttrain_runtime.recovery.sync.stop_save.is_volume_hanging", lambda: is_hanging)
     with open_job(SHARDED) as job:
         job.volume = "fast"
         job.run(1, Fault("drain", point=0, pod=1, seconds=30))

@@ -6,7 +6,7 @@ import random
 import pytest
 
 from disttrain_runtime.checkpoint.continuation import follows_size
-from disttrain_runtime.recovery.resize_evidence import WINDOW, Update, has_rate_jumped, judge_updates
+from disttrain_runtime.recovery.checks.resize_evidence import WINDOW, Update, has_rate_jumped, judge_updates
 
 
 def judge(draw, factor):

@@ -5,7 +5,7 @@ from unittest.mock import MagicMock
 import pytest
 
 from disttrain_runtime.rank import privacy
-from disttrain_runtime.recovery.resize_proof import ResizeProof
+from disttrain_runtime.recovery.checks.resize_proof import ResizeProof
 
 pytestmark = pytest.mark.torch
 

@@ -22,9 +22,9 @@ from disttrain_runtime.integrations.lightning.resume import read_resume_point, u
 from disttrain_runtime.integrations.transformers.loop_state import SavedLoop, read_saved_loop
 from disttrain_runtime.recovery.data.passes import PassTracker
 from disttrain_runtime.recovery.data.recorder import DataRecorder
-from disttrain_runtime.recovery.load import convert_to_recovery_error
-from disttrain_runtime.recovery.rank_state import join_parts
-from disttrain_runtime.recovery.save import write_state_file
+from disttrain_runtime.recovery.restore.load import convert_to_recovery_error
+from disttrain_runtime.recovery.saving.save import write_state_file
+from disttrain_runtime.recovery.state.rank_state import join_parts
 from disttrain_runtime.recovery.tracking.records import StateRecord
 from disttrain_runtime.serialization.records import decode_record, encode_record
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from disttrain_runtime.recovery.script_save_meter import ScriptSaveMeter
+from disttrain_runtime.recovery.saving.script_save_meter import ScriptSaveMeter
 
 
 def run_saves(count: int, save_seconds: float, training_seconds: float, setting: str = "saves=False") -> list[str]:

@@ -27,7 +27,7 @@ from disttrain_runtime import ignore_state, register_state
 from disttrain_runtime.distributed.group import SoloGroup
 from disttrain_runtime.errors import StateMismatchError, UsageError
 from disttrain_runtime.rank.checks import RecoveryChecks
-from disttrain_runtime.recovery.save import write_directly
+from disttrain_runtime.recovery.saving.save import write_directly
 from disttrain_runtime.recovery.tracking import adapters, kinds
 from disttrain_runtime.recovery.tracking.records import MIN_FROZEN_BYTES, CheckedState
 from disttrain_runtime.recovery.tracking.tracker import StateRoots

@@ -4,7 +4,7 @@ import math
 
 import pytest
 
-from disttrain_runtime.recovery.stop import plan_stop
+from disttrain_runtime.recovery.sync.stop import plan_stop
 
 
 @pytest.mark.parametrize(

@@ -12,7 +12,7 @@ pytest.importorskip("torch")
 import torch
 
 from disttrain_contract.messages import UNCHANGED_STEPS_THRESHOLD
-from disttrain_runtime.recovery.weights import WeightChanges, start_weight_digest
+from disttrain_runtime.recovery.checks.weights import WeightChanges, start_weight_digest
 from disttrain_runtime.serialization.digests import compute_checksum_as_on, compute_joint_checksum
 
 pytestmark = pytest.mark.torch

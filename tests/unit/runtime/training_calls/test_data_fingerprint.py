@@ -15,7 +15,7 @@ from torch.utils.data import DataLoader, Dataset, DistributedSampler, Subset, Su
 
 from dev.overlays import ensure_overlay
 from disttrain_runtime.integrations.lightning.support import identify_call
-from disttrain_runtime.recovery.rank_state import capture_rng
+from disttrain_runtime.recovery.state.rank_state import capture_rng
 from disttrain_runtime.training_calls.data_fingerprint import fingerprint_data
 
 pytestmark = pytest.mark.torch

@@ -21,7 +21,7 @@ from torch.optim.swa_utils import AveragedModel
 
 from disttrain.sdk.export import FolderSource, export_model
 from disttrain_contract.loop_shards import SHARD_INDEX, SHARD_WEIGHTS, ShardIndex
-from disttrain_runtime.recovery.dtensors import get_local_tensor
+from disttrain_runtime.recovery.state.dtensors import get_local_tensor
 from disttrain_runtime.training_calls.loop_common.partition import describe_shard, list_named_weights
 from disttrain_runtime.training_calls.loop_common.roots import LoopObjects, find_objects
 from support.job_files import write_checkpoint

@@ -23,7 +23,7 @@ _FRAME_PATTERNS = (
 )
 """A stack frame as faulthandler and py-spy print it. Both print the innermost frame first."""
 _SEND_OR_RECEIVE = re.compile(
-    r"\b_wait_batch_p2p\b|pipeline/prefetch\.py|/distributed/link|recovery/coordinator\.py"
+    r"\b_wait_batch_p2p\b|pipeline/prefetch\.py|/distributed/link|recovery/sync/coordinator\.py"
     r"|^(?=.*distributed_c10d).*\b(?:send|recv)\b"
 )
 _CONNECTING = re.compile(r"\b(?:_connect_to_store|init_default_group)\b")

@@ -27,7 +27,7 @@ from disttrain_runtime.integrations.lightning.files import make_saves_atomic
 from disttrain_runtime.integrations.lightning.fit import run_fit
 from disttrain_runtime.rank.features import is_enabled
 from disttrain_runtime.rank.import_hooks import when_imported
-from disttrain_runtime.recovery import script_group
+from disttrain_runtime.recovery.restore import script_group
 from disttrain_runtime.system.patching import Feature, Handler, Patch, Scope
 
 PACKAGES = ("lightning.pytorch", "pytorch_lightning")

@@ -42,7 +42,7 @@ from disttrain_runtime.integrations.lightning.validation import ValidationLoader
 from disttrain_runtime.rank.checks import Check, Deviation
 from disttrain_runtime.rank.features import guard, switch_off
 from disttrain_runtime.rank.script_calls import forwards_calls
-from disttrain_runtime.recovery.buffers import fit_buffers, list_buffers
+from disttrain_runtime.recovery.checks.resize_proof import ResizeProof
 from disttrain_runtime.recovery.client import (
     Capture,
     Finished,
@@ -60,19 +60,19 @@ from disttrain_runtime.recovery.client import (
     is_from_memory,
 )
 from disttrain_runtime.recovery.data.passes import OtherLoaders
-from disttrain_runtime.recovery.dtensors import get_local_tensor, list_local_tensors
 from disttrain_runtime.recovery.global_batch import REGROUPED, UNKNOWN_BATCH
-from disttrain_runtime.recovery.load import convert_to_recovery_error
-from disttrain_runtime.recovery.rank_state import (
+from disttrain_runtime.recovery.restore.load import convert_to_recovery_error
+from disttrain_runtime.recovery.saving.save import Draft
+from disttrain_runtime.recovery.session import TrainingSession, connect_for_training
+from disttrain_runtime.recovery.state.buffers import fit_buffers, list_buffers
+from disttrain_runtime.recovery.state.dtensors import get_local_tensor, list_local_tensors
+from disttrain_runtime.recovery.state.rank_state import (
     export_shard,
     export_weights,
     load_shard,
     load_weights,
     preserve_rng,
 )
-from disttrain_runtime.recovery.resize_proof import ResizeProof
-from disttrain_runtime.recovery.save import Draft
-from disttrain_runtime.recovery.session import TrainingSession, connect_for_training
 from disttrain_runtime.system.patching import Feature, Handler, Patch, Scope
 from disttrain_runtime.torch_compat.fsdp import list_sharded_parameters
 from disttrain_runtime.torch_compat.optimizers import HAS_STEPPED, get_scheduled_rate

@@ -19,8 +19,8 @@ from torch.utils.data import (
     SequentialSampler,
 )
 
+from disttrain_runtime.recovery.checks.resize_proof import ResizeProof, list_script_buffers
 from disttrain_runtime.recovery.global_batch import GlobalBatch, GroupSizes
-from disttrain_runtime.recovery.resize_proof import ResizeProof, list_script_buffers
 from disttrain_runtime.system.patching import Feature, Handler, Patch, Scope, override_value
 from disttrain_runtime.torch_compat.data import replace_batch_sampler
 

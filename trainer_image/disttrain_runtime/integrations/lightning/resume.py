@@ -17,7 +17,7 @@ from typing_extensions import override
 from disttrain_runtime.distributed.group import Group
 from disttrain_runtime.integrations.lightning.data import BatchPosition, EpochStart
 from disttrain_runtime.integrations.lightning.snapshot import RankSnapshot, SharedSnapshot, decode_rank_snapshot
-from disttrain_runtime.recovery.rank_state import from_bytes, to_bytes
+from disttrain_runtime.recovery.state.rank_state import from_bytes, to_bytes
 from disttrain_runtime.serialization.parts import identify_view
 from disttrain_runtime.serialization.records import check_version
 from disttrain_runtime.serialization.tensor_file import DTYPE_NAMES

@@ -15,8 +15,8 @@ import torch
 from torch import Tensor, nn
 
 from disttrain_runtime.distributed.group import Group
-from disttrain_runtime.recovery.dtensors import describe_shard, get_local_tensor, is_dtensor, load_local_tensors
-from disttrain_runtime.recovery.rank_state import export_weights
+from disttrain_runtime.recovery.state.dtensors import describe_shard, get_local_tensor, is_dtensor, load_local_tensors
+from disttrain_runtime.recovery.state.rank_state import export_weights
 from disttrain_runtime.serialization.digests import compute_checksums
 from disttrain_runtime.torch_compat.fsdp import list_sharded_parameters, reshard
 

@@ -22,7 +22,7 @@ from typing_extensions import override
 from disttrain_runtime.integrations.lightning.data import BatchPosition
 from disttrain_runtime.integrations.lightning.resize import SampledBatch
 from disttrain_runtime.rank.checks import Deviation, RecoveryChecks
-from disttrain_runtime.recovery.rank_state import capture_rng, from_bytes, restore_rng, to_bytes
+from disttrain_runtime.recovery.state.rank_state import capture_rng, from_bytes, restore_rng, to_bytes
 from disttrain_runtime.recovery.tracking.kinds import SCALAR_TYPES
 from disttrain_runtime.serialization.digests import SMALL_BYTES, digest_state, find_differences, summarize_names
 from disttrain_runtime.torch_compat.pytree import tree_leaves

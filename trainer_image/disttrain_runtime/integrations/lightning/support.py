@@ -13,7 +13,7 @@ import torch
 
 from disttrain_runtime.checkpoint.framework import CallIdentity, flatten_settings, hash_description
 from disttrain_runtime.integrations.lightning.private_api import find_missing_name
-from disttrain_runtime.recovery.edits import read_inputs
+from disttrain_runtime.recovery.restore.edits import read_inputs
 from disttrain_runtime.training_calls.data_fingerprint import fingerprint_data, fingerprint_samples
 from disttrain_runtime.training_calls.frames import find_iteration
 from disttrain_runtime.training_calls.hyperparameters import describe_layers

@@ -21,7 +21,7 @@ from disttrain_runtime.integrations.loops.source import marks
 from disttrain_runtime.rank import script_metrics
 from disttrain_runtime.rank.connection import get_connection
 from disttrain_runtime.rank.features import guard, switch_off
-from disttrain_runtime.recovery import script_group
+from disttrain_runtime.recovery.restore import script_group
 from disttrain_runtime.recovery.session import connect_for_training
 from disttrain_runtime.system.patching import Feature
 from disttrain_runtime.torch_compat.autograd import add_backward_listener

@@ -49,7 +49,7 @@ from disttrain_runtime.rank.losses import LossSource
 from disttrain_runtime.recovery.client import Finished, Fresh, FromScript, SaveReason, Start, is_from_memory
 from disttrain_runtime.recovery.data.passes import STREAM_OBSTACLE
 from disttrain_runtime.recovery.global_batch import OWN_LOOP
-from disttrain_runtime.recovery.rank_state import capture_rng, to_bytes
+from disttrain_runtime.recovery.state.rank_state import capture_rng, to_bytes
 from disttrain_runtime.recovery.tracking.clocks import describe_clock
 from disttrain_runtime.recovery.tracking.kinds import add_trainer_package
 from disttrain_runtime.system.patching import override_value

@@ -47,7 +47,7 @@ from disttrain_runtime.recovery.data.recorder import (
     compare_batches,
     find_length,
 )
-from disttrain_runtime.recovery.rank_state import capture_rng, restore_rng
+from disttrain_runtime.recovery.state.rank_state import capture_rng, restore_rng
 from disttrain_runtime.system.patching import Feature, Patch, Scope
 from disttrain_runtime.torch_compat.compiler import disable_dynamo
 from disttrain_runtime.torch_compat.data import (

@@ -34,8 +34,8 @@ from disttrain_runtime.integrations.loops.state import LoopState
 from disttrain_runtime.rank.checks import Check, Deviation
 from disttrain_runtime.recovery.data.passes import has_unknown_workers
 from disttrain_runtime.recovery.global_batch import OWN_LOOP
-from disttrain_runtime.recovery.rank_state import capture_rng, restore_rng
 from disttrain_runtime.recovery.session import TrainingSession
+from disttrain_runtime.recovery.state.rank_state import capture_rng, restore_rng
 from disttrain_runtime.recovery.tracking.clocks import ClockChange
 from disttrain_runtime.serialization.digests import summarize_names
 from disttrain_runtime.training_calls.frames import write_frame

@@ -24,8 +24,8 @@ from disttrain_runtime.integrations.loops.position import LoopPosition
 from disttrain_runtime.integrations.loops.seek_time import describe_slow_seeks
 from disttrain_runtime.integrations.loops.sources import BatchSources
 from disttrain_runtime.rank.checks import Check
-from disttrain_runtime.recovery.rank_state import capture_rng
 from disttrain_runtime.recovery.session import TrainingSession
+from disttrain_runtime.recovery.state.rank_state import capture_rng
 from disttrain_runtime.torch_compat import ddp as ddp_compat
 from disttrain_runtime.training_calls.loop_common.pipelines import ShapeInference
 from disttrain_runtime.training_calls.loop_common.roots import LoopObjects

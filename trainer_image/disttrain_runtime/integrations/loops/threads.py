@@ -30,7 +30,7 @@ from disttrain_runtime.errors import PositionError
 from disttrain_runtime.integrations.loops.position import FeedMark, FeedPosition, LoaderPosition, QueuePosition
 from disttrain_runtime.rank.checks import Check, RecoveryChecks
 from disttrain_runtime.recovery.data.digests import BatchDigests
-from disttrain_runtime.recovery.rank_state import capture_rng
+from disttrain_runtime.recovery.state.rank_state import capture_rng
 from disttrain_runtime.system.patching import Feature, Handler, Patch, Scope
 from disttrain_runtime.torch_compat.pytree import tree_leaves
 

@@ -23,7 +23,7 @@ from typing import Any
 from disttrain_runtime.integrations.transformers.roots import follow_evaluation_loaders
 from disttrain_runtime.integrations.transformers.support import plan_call
 from disttrain_runtime.rank.features import guard, is_enabled
-from disttrain_runtime.recovery import script_group
+from disttrain_runtime.recovery.restore import script_group
 from disttrain_runtime.recovery.session import TrainingSession, connect_for_training
 from disttrain_runtime.system.patching import Feature, Handler, Patch, Scope
 

@@ -77,9 +77,9 @@ from disttrain_runtime.recovery.client import (
 )
 from disttrain_runtime.recovery.data.passes import OtherLoaders
 from disttrain_runtime.recovery.data.recorder import DataRecorder
-from disttrain_runtime.recovery.rank_state import capture_rng, from_bytes, preserve_rng, restore_rng
-from disttrain_runtime.recovery.save import Draft
+from disttrain_runtime.recovery.saving.save import Draft
 from disttrain_runtime.recovery.session import TrainingSession
+from disttrain_runtime.recovery.state.rank_state import capture_rng, from_bytes, preserve_rng, restore_rng
 from disttrain_runtime.serialization.digests import summarize_names
 from disttrain_runtime.system.durable import copy_with_times
 from disttrain_runtime.system.patching import Feature, Handler, Patch, Scope, override_value

@@ -11,8 +11,8 @@ from typing import Any
 from disttrain_contract.stall import Phase
 from disttrain_runtime.recovery.data.passes import Method, is_stream, unwrap_loader
 from disttrain_runtime.recovery.data.recorder import DataRecorder, EpochSource
-from disttrain_runtime.recovery.rank_state import capture_rng, restore_rng
 from disttrain_runtime.recovery.session import TrainingSession
+from disttrain_runtime.recovery.state.rank_state import capture_rng, restore_rng
 from disttrain_runtime.torch_compat.data import is_standard_class
 
 

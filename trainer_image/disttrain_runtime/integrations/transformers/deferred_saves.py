@@ -12,7 +12,7 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Any
 
-from disttrain_runtime.recovery.save import Draft
+from disttrain_runtime.recovery.saving.save import Draft
 from disttrain_runtime.system.patching import Feature, Handler, Patch, Scope
 from disttrain_runtime.system.redaction import redact_config_file, redact_settings
 

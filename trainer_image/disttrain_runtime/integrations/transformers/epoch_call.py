@@ -22,10 +22,10 @@ from disttrain_runtime.integrations.transformers.call import Method, TrainerCall
 from disttrain_runtime.integrations.transformers.data import Batching, EpochPosition
 from disttrain_runtime.integrations.transformers.loop_state import SavedLoop, StepPart
 from disttrain_runtime.rank.checks import Check, Deviation
+from disttrain_runtime.recovery.checks.resize_proof import ResizeProof, list_script_buffers
 from disttrain_runtime.recovery.client import WeightReview, get_saved_world_size
 from disttrain_runtime.recovery.data.passes import is_stream
 from disttrain_runtime.recovery.global_batch import REGROUPED, UNKNOWN_BATCH
-from disttrain_runtime.recovery.resize_proof import ResizeProof, list_script_buffers
 from disttrain_runtime.recovery.session import TrainingSession
 from disttrain_runtime.system.patching import Feature, Patch, Scope, override_value
 from disttrain_runtime.torch_compat.ddp import find_ddp, impose_bucket_layout

@@ -29,8 +29,8 @@ from disttrain_runtime.integrations.transformers.loop_state import SavedLoop, St
 from disttrain_runtime.rank.checks import Check, Deviation
 from disttrain_runtime.recovery.client import FromSnapshot, Start, get_saved_world_size
 from disttrain_runtime.recovery.data.recorder import find_length
-from disttrain_runtime.recovery.rank_state import capture_rng, restore_rng
 from disttrain_runtime.recovery.session import TrainingSession
+from disttrain_runtime.recovery.state.rank_state import capture_rng, restore_rng
 from disttrain_runtime.system.patching import Feature, Patch, Scope
 from disttrain_runtime.torch_compat.ddp import impose_bucket_layout
 

@@ -23,9 +23,10 @@ from disttrain_contract.compat import IntEnum
 from disttrain_runtime.integrations.transformers.data import Batching, EpochPosition
 from disttrain_runtime.integrations.transformers.saved_files import SavedFiles
 from disttrain_runtime.recovery.data.recorder import DataRecorder
-from disttrain_runtime.recovery.dtensors import get_local_tensor
 from disttrain_runtime.recovery.global_batch import GlobalBatch
-from disttrain_runtime.recovery.rank_state import (
+from disttrain_runtime.recovery.saving.save import read_state_file, write_state_file
+from disttrain_runtime.recovery.state.dtensors import get_local_tensor
+from disttrain_runtime.recovery.state.rank_state import (
     capture_rng,
     from_bytes,
     join_parts,
@@ -33,7 +34,6 @@ from disttrain_runtime.recovery.rank_state import (
     split_parts,
     to_bytes,
 )
-from disttrain_runtime.recovery.save import read_state_file, write_state_file
 from disttrain_runtime.serialization.digests import digest_state, find_differences
 from disttrain_runtime.serialization.records import check_version, decode_record, encode_record
 from disttrain_runtime.torch_compat.ddp import BucketLayout

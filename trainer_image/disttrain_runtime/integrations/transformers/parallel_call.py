@@ -21,8 +21,8 @@ from disttrain_runtime.integrations.transformers.epoch_call import EpochTrainerC
 from disttrain_runtime.integrations.transformers.live_state import LiveShard
 from disttrain_runtime.rank.connection import report_fixed_workers
 from disttrain_runtime.recovery.client import Start, get_saved_world_size
-from disttrain_runtime.recovery.load import convert_to_recovery_error
-from disttrain_runtime.recovery.save import Draft
+from disttrain_runtime.recovery.restore.load import convert_to_recovery_error
+from disttrain_runtime.recovery.saving.save import Draft
 from disttrain_runtime.recovery.session import TrainingSession
 from disttrain_runtime.recovery.snapshots.state_file import StateFile
 from disttrain_runtime.serialization.packed import PackedState

@@ -16,7 +16,7 @@ from disttrain_runtime.integrations.transformers.live_state import is_sharded_at
 from disttrain_runtime.integrations.transformers.parallel_call import ParallelTrainerCall
 from disttrain_runtime.rank.features import switch_off
 from disttrain_runtime.recovery.client import PlainResume, TrainingCall
-from disttrain_runtime.recovery.edits import read_inputs
+from disttrain_runtime.recovery.restore.edits import read_inputs
 from disttrain_runtime.system.patching import Feature
 from disttrain_runtime.training_calls.data_fingerprint import fingerprint_data, fingerprint_samples
 from disttrain_runtime.training_calls.frames import find_iteration

@@ -27,7 +27,7 @@ from torch import Tensor, nn
 from transformers import PreTrainedModel
 
 from disttrain_runtime.errors import InexactRecoveryError
-from disttrain_runtime.recovery.buffers import fit_buffers, list_buffers
+from disttrain_runtime.recovery.state.buffers import fit_buffers, list_buffers
 from disttrain_runtime.serialization.digests import summarize_names
 from disttrain_runtime.system.patching import Feature, Handler, Patch, Scope, override_value
 from disttrain_runtime.torch_compat.modules import COMPILED_MODULE

@@ -15,7 +15,7 @@ from disttrain_runtime.distributed.group import Group
 from disttrain_runtime.errors import StorageError
 from disttrain_runtime.optional.bucket.pod_transfer import PodTransfer
 from disttrain_runtime.rank.runtime import RankRuntime
-from disttrain_runtime.recovery.job_directory import Gathered, JobDirectory
+from disttrain_runtime.recovery.saving.job_directory import Gathered, JobDirectory
 from disttrain_runtime.system.durable import Signature
 
 

@@ -19,7 +19,7 @@ from disttrain_contract import paths
 from disttrain_runtime.checkpoint.remote.objects import SMALL_FILE_BYTES
 from disttrain_runtime.distributed.group import Group
 from disttrain_runtime.errors import StorageError
-from disttrain_runtime.recovery.job_directory import Gathered, list_signatures
+from disttrain_runtime.recovery.saving.job_directory import Gathered, list_signatures
 from disttrain_runtime.system.durable import Signature
 
 CHUNK = 16 * 1024 * 1024

@@ -34,7 +34,7 @@ from disttrain_runtime.rank.reporting import Reporter
 if TYPE_CHECKING:
     from torch import Tensor
 
-    from disttrain_runtime.recovery.sync import SyncPoints
+    from disttrain_runtime.recovery.sync.points import SyncPoints
 
 _REQUEST_SECONDS = 0.1
 """The ranks agree on a request in the background, and with short steps could make several in the meantime."""
@@ -56,7 +56,9 @@ class FaultTrigger:
         self._calls: list[SyncPoints] = []
         self._saved = self._num_written = 0
         self._has_requested = False
-        when_imported("disttrain_runtime.recovery.sync", lambda sync: sync.CALL_LISTENERS.append(self._calls.append))
+        when_imported(
+            "disttrain_runtime.recovery.sync.points", lambda sync: sync.CALL_LISTENERS.append(self._calls.append)
+        )
 
     def begin(self, earlier: Sequence[RankRecord], heartbeat: Heartbeat) -> None:
         """Continue from the records of earlier processes, before the first step is added."""

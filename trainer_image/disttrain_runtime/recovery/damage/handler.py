@@ -21,7 +21,7 @@ from disttrain_runtime.errors import PeerStoppedError, is_peer_failure
 from disttrain_runtime.rank.exit_state import flush_writers
 from disttrain_runtime.rank.runtime import RankRuntime
 from disttrain_runtime.recovery.client import TrainingCall
-from disttrain_runtime.recovery.save import CheckpointSaver
+from disttrain_runtime.recovery.saving.save import CheckpointSaver
 from disttrain_runtime.recovery.snapshots.snapshots import Snapshots
 
 logger = logging.getLogger(__name__)

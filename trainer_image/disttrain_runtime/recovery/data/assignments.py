@@ -32,7 +32,7 @@ from disttrain_runtime.rank import training_start
 from disttrain_runtime.rank.checks import Deviation, RecoveryChecks
 from disttrain_runtime.recovery.data.attributes import list_parts
 from disttrain_runtime.recovery.data.digests import digest_contents
-from disttrain_runtime.recovery.rank_state import from_bytes, join_parts, split_parts, to_bytes
+from disttrain_runtime.recovery.state.rank_state import from_bytes, join_parts, split_parts, to_bytes
 from disttrain_runtime.recovery.tracking.classes import read_attributes
 from disttrain_runtime.recovery.tracking.contents import read_contents
 from disttrain_runtime.recovery.tracking.encoding import Decoder, Encoded, Encoder

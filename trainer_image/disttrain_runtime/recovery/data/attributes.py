@@ -29,7 +29,7 @@ from torch import Tensor, nn
 from torch.utils.data import DataLoader, Dataset, IterableDataset, Sampler
 
 from disttrain_runtime.recovery.data.digests import digest_contents
-from disttrain_runtime.recovery.stateful import get_state
+from disttrain_runtime.recovery.state.stateful import get_state
 from disttrain_runtime.recovery.tracking.kinds import Kind, classify_type, decode_generator, encode_generator
 
 Values = dict[str, Any]

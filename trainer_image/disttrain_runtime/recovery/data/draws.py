@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 
 from torch import get_rng_state, set_rng_state
 
-from disttrain_runtime.recovery.rank_state import from_bytes, to_bytes
+from disttrain_runtime.recovery.state.rank_state import from_bytes, to_bytes
 
 _MAX_DRAWS = 1024
 """Bounds the memory of a pass whose batches the recorder does not see."""

@@ -48,7 +48,7 @@ from disttrain_runtime.recovery.data.passes import (
     unwrap_loader,
 )
 from disttrain_runtime.recovery.data.states import LoaderStates, decode_state, encode_state
-from disttrain_runtime.recovery.rank_state import capture_rng, join_parts, restore_rng, split_parts
+from disttrain_runtime.recovery.state.rank_state import capture_rng, join_parts, restore_rng, split_parts
 from disttrain_runtime.serialization.digests import summarize_names
 from disttrain_runtime.serialization.records import check_version, decode_record, encode_record
 from disttrain_runtime.torch_compat.pytree import tree_leaves

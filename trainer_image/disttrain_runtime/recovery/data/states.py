@@ -16,7 +16,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from disttrain_runtime.recovery.rank_state import from_bytes, join_parts, split_parts, to_bytes
+from disttrain_runtime.recovery.state.rank_state import from_bytes, join_parts, split_parts, to_bytes
 from disttrain_runtime.recovery.tracking.kinds import Kind, classify_type, decode_generator, encode_generator
 from disttrain_runtime.torch_compat.data import is_torchdata_loader
 

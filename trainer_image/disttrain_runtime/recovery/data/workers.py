@@ -26,7 +26,7 @@ from disttrain_runtime.recovery.data.states import (
     has_state,
 )
 from disttrain_runtime.recovery.data.waiting import WrappedStreams
-from disttrain_runtime.recovery.rank_state import capture_rng, restore_rng
+from disttrain_runtime.recovery.state.rank_state import capture_rng, restore_rng
 from disttrain_runtime.torch_compat.data import pin_memory
 
 LOADED_STATES = LoadedStates()

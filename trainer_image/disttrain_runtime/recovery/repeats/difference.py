@@ -22,9 +22,9 @@ from disttrain_runtime.errors import PeerStoppedError, StepsDifferError
 from disttrain_runtime.rank.checks import Deviation
 from disttrain_runtime.rank.exit_state import flush_writers
 from disttrain_runtime.rank.runtime import RankRuntime
-from disttrain_runtime.recovery.completeness import CompletenessGuard
 from disttrain_runtime.recovery.repeats import noise
 from disttrain_runtime.recovery.repeats.check import RepeatCheck
+from disttrain_runtime.recovery.restore.completeness import CompletenessGuard
 
 CLOSE_POINTS = 8
 """At how many sync points of a process the ranks meet for this test, and put off the snapshots that can wait.

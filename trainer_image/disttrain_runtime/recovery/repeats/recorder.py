@@ -21,9 +21,9 @@ from torch.optim import Optimizer
 
 from disttrain_contract.losses import Precision, StepInputs, StepOutcome
 from disttrain_runtime.recovery.data.digests import BatchDigests, batch_listeners
-from disttrain_runtime.recovery.dtensors import get_local_tensor
-from disttrain_runtime.recovery.rank_state import to_bytes
 from disttrain_runtime.recovery.repeats.sample import NO_SAMPLE, PendingSample, take_sample
+from disttrain_runtime.recovery.state.dtensors import get_local_tensor
+from disttrain_runtime.recovery.state.rank_state import to_bytes
 from disttrain_runtime.serialization.host_copy import HostCopy
 from disttrain_runtime.system.cpus import read_processor_features
 from disttrain_runtime.torch_compat.autograd import (

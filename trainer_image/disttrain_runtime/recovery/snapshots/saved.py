@@ -7,10 +7,10 @@ from typing import Any
 
 from torch import Tensor
 
-from disttrain_runtime.recovery.dtensors import clone_state
 from disttrain_runtime.recovery.snapshots.source import SnapshotSource
 from disttrain_runtime.recovery.snapshots.state_file import Region, StateFile
 from disttrain_runtime.recovery.snapshots.writer import SHARED_KEY
+from disttrain_runtime.recovery.state.dtensors import clone_state
 from disttrain_runtime.recovery.tracking.records import add_checksums
 from disttrain_runtime.serialization.packed import FlatState, Name
 from disttrain_runtime.serialization.parts import identify_bytes

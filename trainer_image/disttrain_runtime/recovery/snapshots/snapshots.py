@@ -47,8 +47,7 @@ from disttrain_runtime.errors import is_device_failure, is_peer_failure
 from disttrain_runtime.rank.features import is_enabled
 from disttrain_runtime.rank.runtime import RankRuntime
 from disttrain_runtime.recovery.client import Capture, SessionClient, TrainingCall
-from disttrain_runtime.recovery.comparison import start_comparison
-from disttrain_runtime.recovery.save import TakenSnapshot
+from disttrain_runtime.recovery.saving.save import TakenSnapshot
 from disttrain_runtime.recovery.snapshots.allocation import Allocation
 from disttrain_runtime.recovery.snapshots.background import BackgroundCopy, CopyOutcome, DeferredCheck
 from disttrain_runtime.recovery.snapshots.budget import RankMemory, describe_shortage, format_quantity
@@ -74,6 +73,7 @@ from disttrain_runtime.recovery.snapshots.schedule import (
 )
 from disttrain_runtime.recovery.snapshots.state_file import TRANSFER_BYTES, StateFile
 from disttrain_runtime.recovery.snapshots.writer import ReadDigests, SnapshotWriter, WritePlan
+from disttrain_runtime.recovery.sync.agreement import start_comparison
 from disttrain_runtime.recovery.tracking.records import CheckedState, PackedRecord, add_checksums
 from disttrain_runtime.serialization.deferred_reads import defer_reads
 from disttrain_runtime.serialization.digests import SMALL_BYTES, hash_contents

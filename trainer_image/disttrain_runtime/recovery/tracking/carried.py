@@ -18,10 +18,10 @@ from torch import Tensor
 
 from disttrain_runtime.errors import PeerGoneError, RecoveryError
 from disttrain_runtime.rank.checks import Check, Deviation, RecoveryChecks
-from disttrain_runtime.recovery.rank_state import from_bytes, join_parts, split_parts
 from disttrain_runtime.recovery.state.carriers.streams import Positions
 from disttrain_runtime.recovery.state.carriers.tensors import LARGE_BYTES
 from disttrain_runtime.recovery.state.compare import Claims, Comparison
+from disttrain_runtime.recovery.state.rank_state import from_bytes, join_parts, split_parts
 from disttrain_runtime.recovery.tracking.clocks import has_reading
 from disttrain_runtime.recovery.tracking.contents import count_bytes
 from disttrain_runtime.recovery.tracking.encoding import Encoded

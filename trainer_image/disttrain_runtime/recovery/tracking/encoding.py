@@ -34,7 +34,7 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 from typing_extensions import override
 
-from disttrain_runtime.recovery.dtensors import describe_shard, get_local_tensor, is_dtensor
+from disttrain_runtime.recovery.state.dtensors import describe_shard, get_local_tensor, is_dtensor
 from disttrain_runtime.recovery.tracking import holders, plain
 from disttrain_runtime.recovery.tracking.classes import (
     get_package,

@@ -21,7 +21,7 @@ from typing import Any
 
 import xxhash
 
-from disttrain_runtime.recovery.rank_state import from_bytes, to_bytes
+from disttrain_runtime.recovery.state.rank_state import from_bytes, to_bytes
 from disttrain_runtime.system.user_code import is_user_frame
 
 _BUFFERS = (bytearray, array.array, io.BytesIO, io.StringIO)

@@ -22,7 +22,7 @@ from typing import Any
 
 import torch
 
-from disttrain_runtime.recovery.rank_state import USED_IMPORTS, capture_rng, join_parts, restore_rng, split_parts
+from disttrain_runtime.recovery.state.rank_state import USED_IMPORTS, capture_rng, join_parts, restore_rng, split_parts
 
 _monitoring: Any = getattr(sys, "monitoring", None)
 _PYTHON, _NUMPY, _CPU, _CUDA = _GENERATORS = range(4)

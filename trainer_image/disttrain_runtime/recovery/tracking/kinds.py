@@ -34,7 +34,7 @@ from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 from torch.utils.data import DataLoader, Dataset, Sampler
 
-from disttrain_runtime.recovery.rank_state import from_bytes, to_bytes
+from disttrain_runtime.recovery.state.rank_state import from_bytes, to_bytes
 from disttrain_runtime.recovery.tracking import classes
 from disttrain_runtime.recovery.tracking.classes import get_package, read_attributes
 from disttrain_runtime.system.user_code import OWN_PACKAGES, is_user_module

@@ -27,7 +27,7 @@ import xxhash
 from torch import Tensor, nn
 
 from disttrain_runtime.rank.import_hooks import when_imported
-from disttrain_runtime.recovery.rank_state import from_bytes, to_bytes
+from disttrain_runtime.recovery.state.rank_state import from_bytes, to_bytes
 from disttrain_runtime.recovery.tracking import kinds
 from disttrain_runtime.recovery.tracking.adapters import get_ignored_state
 from disttrain_runtime.recovery.tracking.classes import cache_by_class, get_package, is_service, list_slots

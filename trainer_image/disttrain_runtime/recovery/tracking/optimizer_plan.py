@@ -16,7 +16,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from disttrain_runtime.recovery.dtensors import list_local_tensors
+from disttrain_runtime.recovery.state.dtensors import list_local_tensors
 from disttrain_runtime.recovery.tracking.encoding import MIN_ADDRESS, Encoded, view_storage
 from disttrain_runtime.recovery.tracking.graph import ObjectGraph
 from disttrain_runtime.recovery.tracking.kinds import SCALAR_TYPES, Kind

@@ -26,8 +26,8 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from disttrain_runtime.errors import RecoveryError
-from disttrain_runtime.recovery.dtensors import get_local_tensor
 from disttrain_runtime.recovery.snapshots.state_file import StateFile
+from disttrain_runtime.recovery.state.dtensors import get_local_tensor
 from disttrain_runtime.recovery.tracking import kinds
 from disttrain_runtime.recovery.tracking.classes import read_attributes
 from disttrain_runtime.recovery.tracking.contents import read_contents, write_contents

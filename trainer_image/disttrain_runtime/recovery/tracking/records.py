@@ -28,9 +28,9 @@ from disttrain_runtime.distributed.state_transfer import split_state, unpack_sta
 from disttrain_runtime.errors import EntrypointError, RecoveryError, StateMismatchError
 from disttrain_runtime.rank import script_files
 from disttrain_runtime.rank.checks import Check, Deviation, RecoveryChecks
-from disttrain_runtime.recovery.buffers import describe_buffers, describe_lost_buffers
-from disttrain_runtime.recovery.rank_state import from_bytes
 from disttrain_runtime.recovery.snapshots.state_file import StateFile, build_state_file
+from disttrain_runtime.recovery.state.buffers import describe_buffers, describe_lost_buffers
+from disttrain_runtime.recovery.state.rank_state import from_bytes
 from disttrain_runtime.recovery.tracking.carried import CarriedState, Export, checksum_entries, infer_kind
 from disttrain_runtime.recovery.tracking.optimizers import OptimizerState
 from disttrain_runtime.recovery.tracking.roots import StateRoots

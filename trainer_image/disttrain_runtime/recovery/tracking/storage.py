@@ -21,7 +21,7 @@ from weakref import WeakKeyDictionary
 import torch
 from torch import Tensor, nn
 
-from disttrain_runtime.recovery.dtensors import get_local_tensor, list_local_tensors
+from disttrain_runtime.recovery.state.dtensors import get_local_tensor, list_local_tensors
 from disttrain_runtime.recovery.tracking.classes import find_instances
 from disttrain_runtime.serialization.parts import list_dense_parts
 from disttrain_runtime.torch_compat.tensors import get_base, get_version, has_storage, wrap_shard

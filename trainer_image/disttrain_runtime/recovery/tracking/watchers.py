@@ -16,7 +16,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from disttrain_runtime.recovery.dtensors import get_local_tensor
+from disttrain_runtime.recovery.state.dtensors import get_local_tensor
 from disttrain_runtime.serialization.digests import RunningChecksum, compute_checksum_as_on, compute_checksums
 from disttrain_runtime.serialization.parts import list_dense_parts
 from disttrain_runtime.torch_compat.tensors import get_version

@@ -16,7 +16,7 @@ from disttrain_runtime.checkpoint.tensor_source import TensorSource
 from disttrain_runtime.errors import STAYED_FULL, StorageError, TrainingStopped
 from disttrain_runtime.rank.runtime import RankRuntime
 from disttrain_runtime.recovery.client import SaveReason, SaveRequest
-from disttrain_runtime.recovery.save import CheckpointSaver
+from disttrain_runtime.recovery.saving.save import CheckpointSaver
 from disttrain_runtime.serialization.tensor_file import write_full_model
 from disttrain_runtime.task.checkpoint.checkpoints import TaskCheckpoints
 from disttrain_runtime.task.strategies.strategy import Strategy

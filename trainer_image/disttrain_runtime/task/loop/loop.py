@@ -29,7 +29,6 @@ from disttrain_runtime.rank.connection import TaskConnection
 from disttrain_runtime.rank.heartbeat import track_compilation
 from disttrain_runtime.rank.runtime import RankRuntime
 from disttrain_runtime.rank.step_timer import TIMER
-from disttrain_runtime.recovery.buffers import describe_lost_buffers
 from disttrain_runtime.recovery.client import (
     Fresh,
     PlainResume,
@@ -41,6 +40,7 @@ from disttrain_runtime.recovery.client import (
 )
 from disttrain_runtime.recovery.data.attributes import LoaderAttributes
 from disttrain_runtime.recovery.session import TrainingSession
+from disttrain_runtime.recovery.state.buffers import describe_lost_buffers
 from disttrain_runtime.task import Task, get_model_loss
 from disttrain_runtime.task.data import Batch, load_example_batch, training_batches
 from disttrain_runtime.task.loop.callbacks import TaskCallbacks

@@ -21,12 +21,12 @@ from disttrain_runtime.checkpoint.sharing import CheckpointFile
 from disttrain_runtime.checkpoint.tensor_source import TensorSource
 from disttrain_runtime.errors import DivergedError
 from disttrain_runtime.rank.runtime import RankRuntime
-from disttrain_runtime.recovery.buffers import list_buffers
+from disttrain_runtime.recovery.checks.weights import WeightChanges
 from disttrain_runtime.recovery.client import Capture, SaveReason, SaveRequest, SessionClient, WeightReview
-from disttrain_runtime.recovery.save import CheckpointSaver
+from disttrain_runtime.recovery.saving.save import CheckpointSaver
+from disttrain_runtime.recovery.state.buffers import list_buffers
 from disttrain_runtime.recovery.tracking.records import read_record
 from disttrain_runtime.recovery.tracking.tracker import StateRoots
-from disttrain_runtime.recovery.weights import WeightChanges
 from disttrain_runtime.serialization.digests import digest_each, iterate_leaves
 from disttrain_runtime.task.checkpoint.checkpoints import TaskCheckpoints
 from disttrain_runtime.task.checkpoint.files import TaskFiles, make_static_files

@@ -24,7 +24,7 @@ from torch.optim.swa_utils import AveragedModel
 from disttrain_contract.checkpoint_files import StoredCheckpoint
 from disttrain_runtime.distributed.group import Group
 from disttrain_runtime.errors import TaskError
-from disttrain_runtime.recovery.stateful import Stateful, load_state
+from disttrain_runtime.recovery.state.stateful import Stateful, load_state
 from disttrain_runtime.serialization.structure import collect_tensors
 from disttrain_runtime.task.checkpoint.restore import assemble
 from disttrain_runtime.task.strategies.parallel.shard import ModelShard, unwrap_compiled

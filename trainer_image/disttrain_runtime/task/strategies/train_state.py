@@ -17,8 +17,8 @@ from torch.distributed.tensor import DTensor
 
 from disttrain_runtime.checkpoint.manifest import Fingerprint, ParameterShape
 from disttrain_runtime.errors import TaskError
-from disttrain_runtime.recovery.buffers import fit_buffers, list_buffers
-from disttrain_runtime.recovery.stateful import load_state
+from disttrain_runtime.recovery.state.buffers import fit_buffers, list_buffers
+from disttrain_runtime.recovery.state.stateful import load_state
 from disttrain_runtime.serialization.structure import restore_layouts
 from disttrain_runtime.task import Task
 from disttrain_runtime.task.checkpoint.lazy import LazyTensor

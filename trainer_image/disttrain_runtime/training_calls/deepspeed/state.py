@@ -16,8 +16,8 @@ from torch import Tensor, nn
 from typing_extensions import override
 
 from disttrain_runtime.errors import RecoveryError
-from disttrain_runtime.recovery.dtensors import load_local_tensors
-from disttrain_runtime.recovery.rank_state import export_weights
+from disttrain_runtime.recovery.state.dtensors import load_local_tensors
+from disttrain_runtime.recovery.state.rank_state import export_weights
 from disttrain_runtime.recovery.tracking.kinds import Adapter
 from disttrain_runtime.serialization.digests import summarize_names
 from disttrain_runtime.training_calls.deepspeed import private_api

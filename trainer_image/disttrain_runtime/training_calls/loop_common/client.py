@@ -37,8 +37,6 @@ from disttrain_runtime.distributed.linked_group import link_ranks
 from disttrain_runtime.instrumentation.files.recorder import RECORDER
 from disttrain_runtime.rank.connection import get_connection, report_fixed_workers
 from disttrain_runtime.rank.runtime import RankRuntime
-from disttrain_runtime.recovery import dtensors
-from disttrain_runtime.recovery.buffers import fit_buffers
 from disttrain_runtime.recovery.client import (
     Capture,
     PlainResume,
@@ -48,14 +46,16 @@ from disttrain_runtime.recovery.client import (
     TrainingCall,
     WeightReview,
 )
-from disttrain_runtime.recovery.edits import share_inputs
-from disttrain_runtime.recovery.load import convert_to_recovery_error
-from disttrain_runtime.recovery.rank_state import (
+from disttrain_runtime.recovery.restore.edits import share_inputs
+from disttrain_runtime.recovery.restore.load import convert_to_recovery_error
+from disttrain_runtime.recovery.saving.save import CheckpointSaver
+from disttrain_runtime.recovery.session import TrainingSession
+from disttrain_runtime.recovery.state import dtensors
+from disttrain_runtime.recovery.state.buffers import fit_buffers
+from disttrain_runtime.recovery.state.rank_state import (
     from_bytes,
     to_bytes,
 )
-from disttrain_runtime.recovery.save import CheckpointSaver
-from disttrain_runtime.recovery.session import TrainingSession
 from disttrain_runtime.torch_compat.fsdp import reshard
 from disttrain_runtime.training_calls.deepspeed.state import ZeroState
 from disttrain_runtime.training_calls.loop_common import files, pacing

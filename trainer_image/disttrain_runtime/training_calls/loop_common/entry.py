@@ -29,7 +29,7 @@ from torch.utils.data import DataLoader, Dataset
 from disttrain_contract import env
 from disttrain_runtime.checkpoint.framework.calls import WEIGHTS_VERSION, LoopEntry, hash_description
 from disttrain_runtime.instrumentation.observer import read_optimizer_step
-from disttrain_runtime.recovery.edits import read_inputs
+from disttrain_runtime.recovery.restore.edits import read_inputs
 from disttrain_runtime.recovery.tracking.kinds import Kind, classify_type
 from disttrain_runtime.run_record import restore_job_path
 from disttrain_runtime.serialization.digests import digest_tensors

@@ -23,7 +23,7 @@ from disttrain_contract.decode import build
 from disttrain_contract.loop_shards import SHARD_WEIGHTS
 from disttrain_runtime.checkpoint.framework.calls import LoopEntry
 from disttrain_runtime.errors import ForeignCheckpointError
-from disttrain_runtime.recovery.rank_state import join_parts, split_parts
+from disttrain_runtime.recovery.state.rank_state import join_parts, split_parts
 from disttrain_runtime.serialization.records import check_version
 from disttrain_runtime.system.hashing import list_hashes, open_hashes, seal_hashes
 from disttrain_runtime.system.wording import choose_wording

@@ -24,7 +24,7 @@ from torch import Tensor
 from torch.amp import GradScaler
 
 from disttrain_runtime.recovery.damage.loss_scale import watch_scalers
-from disttrain_runtime.recovery.dtensors import get_local_tensor
+from disttrain_runtime.recovery.state.dtensors import get_local_tensor
 from disttrain_runtime.torch_compat.autograd import is_backward_running, is_capturing_graph
 
 

@@ -30,9 +30,9 @@ from disttrain_contract.export import remove_wrapper_names
 from disttrain_contract.loop_shards import ShardIndex, ShardTensor
 from disttrain_runtime.checkpoint.framework import hash_description
 from disttrain_runtime.distributed.group import Group
-from disttrain_runtime.recovery.buffers import list_buffers
-from disttrain_runtime.recovery.dtensors import get_local_tensor, is_dtensor
-from disttrain_runtime.recovery.rank_state import export_weights
+from disttrain_runtime.recovery.state.buffers import list_buffers
+from disttrain_runtime.recovery.state.dtensors import get_local_tensor, is_dtensor
+from disttrain_runtime.recovery.state.rank_state import export_weights
 from disttrain_runtime.serialization.digests import compute_joint_checksum
 from disttrain_runtime.serialization.splits import DimSplit, compute_slice_bounds
 from disttrain_runtime.torch_compat.fsdp import list_sharded_parameters

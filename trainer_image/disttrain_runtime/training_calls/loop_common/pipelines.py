@@ -20,7 +20,7 @@ from typing import Any
 
 import torch
 
-from disttrain_runtime.recovery.rank_state import capture_rng, restore_rng
+from disttrain_runtime.recovery.state.rank_state import capture_rng, restore_rng
 from disttrain_runtime.recovery.tracking.carried import CarriedState
 from disttrain_runtime.recovery.tracking.tracker import StateRoots
 from disttrain_runtime.torch_compat import pipelining

@@ -32,7 +32,7 @@ from torch.utils.data import DataLoader, Dataset, Sampler
 from typing_extensions import override
 
 from disttrain_runtime.recovery.data.passes import OtherLoaders, unwrap_loader
-from disttrain_runtime.recovery.dtensors import is_dtensor, list_local_tensors
+from disttrain_runtime.recovery.state.dtensors import is_dtensor, list_local_tensors
 from disttrain_runtime.recovery.tracking import holders, lazy_imports
 from disttrain_runtime.recovery.tracking.graph import BASE_ATTRIBUTES, list_module_variables
 from disttrain_runtime.recovery.tracking.kinds import (

@@ -28,11 +28,11 @@ from disttrain_runtime.rank.checks import Check
 from disttrain_runtime.rank.connection import get_connection, report_fixed_workers
 from disttrain_runtime.rank.features import is_enabled, switch_off
 from disttrain_runtime.rank.losses import LossSource
-from disttrain_runtime.recovery import script_group
 from disttrain_runtime.recovery.client import Finished, SaveReason, Start, is_from_memory
 from disttrain_runtime.recovery.data.passes import is_dispatcher
-from disttrain_runtime.recovery.rank_state import capture_rng, restore_rng, to_bytes
+from disttrain_runtime.recovery.restore import script_group
 from disttrain_runtime.recovery.session import connect_for_training
+from disttrain_runtime.recovery.state.rank_state import capture_rng, restore_rng, to_bytes
 from disttrain_runtime.serialization.digests import summarize_names
 from disttrain_runtime.system.patching import Feature, Patch, Scope, override_value
 from disttrain_runtime.torch_compat import ddp as ddp_compat

@@ -136,7 +136,7 @@ def test_stack_classification() -> None:
     a, b = (("train.py", 1),), (("train.py", 2),)
     assert is_moving([a, b, a, b]) and not is_moving([a, a, b, a]) and not is_moving([a, b, a, b, b])
     lock = ("/lib/python3.12/threading.py", 1)
-    assert is_runtime_wait((lock, ("/disttrain_runtime/recovery/coordinator.py", 1), *a))
+    assert is_runtime_wait((lock, ("/disttrain_runtime/recovery/sync/coordinator.py", 1), *a))
     assert not is_runtime_wait((lock, *a))
 
 

@@ -11,8 +11,8 @@ from torch import nn
 
 from disttrain_runtime.errors import RecoveryError
 from disttrain_runtime.rank import features
-from disttrain_runtime.recovery.rank_state import capture_rng, export_weights, load_weights, restore_rng
-from disttrain_runtime.recovery.script_group import _find_repeatable_options
+from disttrain_runtime.recovery.restore.script_group import _find_repeatable_options
+from disttrain_runtime.recovery.state.rank_state import capture_rng, export_weights, load_weights, restore_rng
 from disttrain_runtime.recovery.tracking.tracker import StateTracker
 
 pytestmark = pytest.mark.torch

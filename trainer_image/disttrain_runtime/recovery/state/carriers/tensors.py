@@ -13,8 +13,8 @@ import torch
 from torch import Tensor, nn
 from typing_extensions import override
 
-from disttrain_runtime.recovery.dtensors import describe_shard, get_local_tensor
 from disttrain_runtime.recovery.state.carriers.base import Carrier, Decode, raise_if_lost
+from disttrain_runtime.recovery.state.dtensors import describe_shard, get_local_tensor
 from disttrain_runtime.recovery.tracking import storage
 from disttrain_runtime.recovery.tracking.contents import copy_values, count_bytes, read_contents, write_contents
 from disttrain_runtime.recovery.tracking.encoding import Encoded, Encoder, EncodingError

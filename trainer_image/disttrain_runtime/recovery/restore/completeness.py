@@ -20,7 +20,7 @@ from disttrain_runtime.distributed.group import Group
 from disttrain_runtime.errors import IncompleteStateError, WorkerError
 from disttrain_runtime.rank import script_files
 from disttrain_runtime.rank.runtime import RankRuntime
-from disttrain_runtime.recovery.lineage import Lineage
+from disttrain_runtime.recovery.restore.lineage import Lineage
 from disttrain_runtime.recovery.tracking.carried import CarriedState
 
 

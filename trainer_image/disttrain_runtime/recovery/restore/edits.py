@@ -22,7 +22,7 @@ from disttrain_runtime.rank import searches, training_start
 from disttrain_runtime.rank.input_files import InputFile, Inputs, describe_inputs, list_changed_files
 from disttrain_runtime.rank.runtime import RankRuntime
 from disttrain_runtime.recovery.client import Finished, Fresh, FromScript, Start, TrainingCall
-from disttrain_runtime.recovery.lineage import decode_origin, describe_user_code, list_user_modules
+from disttrain_runtime.recovery.restore.lineage import decode_origin, describe_user_code, list_user_modules
 from disttrain_runtime.recovery.tracking.records import StateRecord
 from disttrain_runtime.run_record import build_change_refusal
 from disttrain_runtime.serialization.digests import summarize_names

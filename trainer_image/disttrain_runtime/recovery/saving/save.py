@@ -42,9 +42,9 @@ from disttrain_runtime.distributed.group import Group
 from disttrain_runtime.distributed.state_transfer import pack_state, unpack_state
 from disttrain_runtime.errors import StorageError, is_device_failure, is_peer_failure
 from disttrain_runtime.rank.runtime import RankRuntime
-from disttrain_runtime.recovery.collective_save import catch_collective_errors
-from disttrain_runtime.recovery.job_directory import Gathered, JobDirectory, list_signatures
-from disttrain_runtime.recovery.rank_state import from_bytes, join_parts, split_parts, to_bytes
+from disttrain_runtime.recovery.saving.collective_save import catch_collective_errors
+from disttrain_runtime.recovery.saving.job_directory import Gathered, JobDirectory, list_signatures
+from disttrain_runtime.recovery.state.rank_state import from_bytes, join_parts, split_parts, to_bytes
 from disttrain_runtime.recovery.tracking.records import CheckedState
 from disttrain_runtime.serialization.digests import Hashes, reuse_hashes
 from disttrain_runtime.system.volume_state import is_volume_hanging

@@ -43,15 +43,15 @@ from disttrain_runtime.distributed.group import Group
 from disttrain_runtime.errors import PeerStoppedError, TrainingStopped, WorkerError
 from disttrain_runtime.rank import script_files, training_start
 from disttrain_runtime.rank.runtime import RankRuntime
-from disttrain_runtime.recovery.check import Reviewer
+from disttrain_runtime.recovery.checks.review import Reviewer
 from disttrain_runtime.recovery.client import SaveReason, SaveRequest, SessionClient
-from disttrain_runtime.recovery.coordinator import StepCoordinator
 from disttrain_runtime.recovery.repeats.difference import DifferenceTest
-from disttrain_runtime.recovery.save import CheckpointSaver, Draft, TakenSnapshot
+from disttrain_runtime.recovery.saving.save import CheckpointSaver, Draft, TakenSnapshot
 from disttrain_runtime.recovery.snapshots.snapshots import Snapshots
 from disttrain_runtime.recovery.status import CallStatus
-from disttrain_runtime.recovery.stop import SYNC_POINTS_AFTER_STOP, StopPlan, has_time_for_steps
-from disttrain_runtime.recovery.stop_save import StopSaver
+from disttrain_runtime.recovery.sync.coordinator import StepCoordinator
+from disttrain_runtime.recovery.sync.stop import SYNC_POINTS_AFTER_STOP, StopPlan, has_time_for_steps
+from disttrain_runtime.recovery.sync.stop_save import StopSaver
 from disttrain_runtime.serialization.digests import Hashes, reuse_hashes
 from disttrain_runtime.system.lookups import Lookups, reuse_lookups
 

@@ -29,19 +29,19 @@ from disttrain_runtime.errors import InexactRecoveryError
 from disttrain_runtime.rank import script_files
 from disttrain_runtime.rank.checks import Check, Deviation
 from disttrain_runtime.rank.runtime import RankRuntime
+from disttrain_runtime.recovery.checks.weights import start_weight_digest
 from disttrain_runtime.recovery.client import SessionClient, TrainingCall, WeightReview
-from disttrain_runtime.recovery.comparison import start_comparison
-from disttrain_runtime.recovery.completeness import CompletenessGuard
 from disttrain_runtime.recovery.damage.detector import Damage, DamageDetector
 from disttrain_runtime.recovery.damage.handler import FindingHandler
 from disttrain_runtime.recovery.damage.loss_scale import LossScale, ScaleTrend
 from disttrain_runtime.recovery.damage.suspects import Vote
 from disttrain_runtime.recovery.data.passes import STREAM_OBSTACLE
 from disttrain_runtime.recovery.repeats.check import RepeatCheck
+from disttrain_runtime.recovery.restore.completeness import CompletenessGuard
 from disttrain_runtime.recovery.snapshots.background import DeferredCheck
 from disttrain_runtime.recovery.status import CallStatus
+from disttrain_runtime.recovery.sync.agreement import start_comparison
 from disttrain_runtime.recovery.tracking.records import CheckedState
-from disttrain_runtime.recovery.weights import start_weight_digest
 from disttrain_runtime.serialization.digests import digest_state
 from disttrain_runtime.system.lookups import allow_changes, reuse_lookups
 from disttrain_runtime.torch_compat.ddp import has_hook_state, has_skipped_reduction

@@ -13,9 +13,9 @@ from disttrain_runtime.checkpoint.manager import CheckpointManager
 from disttrain_runtime.distributed.group import Group
 from disttrain_runtime.errors import WorkerError
 from disttrain_runtime.rank.runtime import RankRuntime
-from disttrain_runtime.recovery.save import CheckpointSaver, TakenSnapshot
+from disttrain_runtime.recovery.saving.save import CheckpointSaver, TakenSnapshot
 from disttrain_runtime.recovery.snapshots.snapshots import Snapshots
-from disttrain_runtime.recovery.stop import StopPlan, plan_stop
+from disttrain_runtime.recovery.sync.stop import StopPlan, plan_stop
 from disttrain_runtime.system.volume_state import is_volume_hanging
 
 

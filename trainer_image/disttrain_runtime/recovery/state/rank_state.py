@@ -18,8 +18,8 @@ import torch
 from torch import Tensor, nn
 
 from disttrain_runtime.errors import RecoveryError
-from disttrain_runtime.recovery.buffers import fit_buffers, list_buffers
-from disttrain_runtime.recovery.dtensors import get_local_tensor, is_dtensor, load_local_tensors
+from disttrain_runtime.recovery.state.buffers import fit_buffers, list_buffers
+from disttrain_runtime.recovery.state.dtensors import get_local_tensor, is_dtensor, load_local_tensors
 from disttrain_runtime.serialization.parts import list_dense_parts
 from disttrain_runtime.torch_compat.fsdp import list_sharded_parameters, reshard
 from disttrain_runtime.torch_compat.model_plan import list_model_members

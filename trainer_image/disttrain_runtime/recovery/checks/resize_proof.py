@@ -25,11 +25,7 @@ from disttrain_contract.messages import RESIZED
 from disttrain_runtime.checkpoint.continuation import follows_size
 from disttrain_runtime.distributed.group import Group
 from disttrain_runtime.rank import privacy
-from disttrain_runtime.recovery.client import WeightReview
-from disttrain_runtime.recovery.dtensors import get_local_tensor
-from disttrain_runtime.recovery.global_batch import GlobalBatch, GroupSizes
-from disttrain_runtime.recovery.repeats.sample import take_sample
-from disttrain_runtime.recovery.resize_evidence import (
+from disttrain_runtime.recovery.checks.resize_evidence import (
     LOSS,
     NORM,
     RATE,
@@ -38,6 +34,10 @@ from disttrain_runtime.recovery.resize_evidence import (
     Verdict,
     judge_updates,
 )
+from disttrain_runtime.recovery.client import WeightReview
+from disttrain_runtime.recovery.global_batch import GlobalBatch, GroupSizes
+from disttrain_runtime.recovery.repeats.sample import take_sample
+from disttrain_runtime.recovery.state.dtensors import get_local_tensor
 from disttrain_runtime.recovery.tracking.kinds import is_script_module
 from disttrain_runtime.torch_compat.autograd import add_backward_listener, is_backward_running
 from disttrain_runtime.torch_compat.optimizers import list_inner_schedulers
