@@ -92,7 +92,7 @@ def _list_reasons(job: Job) -> list[str]:
     if job.failed:
         last = job.status.recovery.last if job.status.recovery is not None else None
         reasons += [condition.reason for condition in job.status.conditions or () if condition.type == "Failed"]
-        reasons += [last.failure_class] if last is not None else []
+        reasons += [last.failure_class] if last is not None and last.failure_class else []
     return reasons
 
 

@@ -13,7 +13,6 @@ import time
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, replace
-from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -119,7 +118,11 @@ class CodeUpdater:
         worker = replace(worker, run=run)
         self._seen_digest = self._hash_config_map() or self._seen_digest
         try:
-            report = partial(asyncio.get_running_loop().call_soon_threadsafe, self._report)
+            loop = asyncio.get_running_loop()
+
+            def report(preparation: Preparation) -> None:
+                loop.call_soon_threadsafe(self._report, preparation)
+
             variables = await asyncio.to_thread(_install, worker, self._code.environment, revision.number, report)
             self._code = Code(worker, {**self._code.environment, **variables})
             self._use_code(self._code)

@@ -22,8 +22,8 @@ _held: dict[FileIO, os.stat_result] = {}
 def open_beside_locks(path: str) -> Iterator[FileIO]:
     """Yield a file that is open for reading at its start. Raises OSError."""
     status = Path(path).stat()
-    same = (file for file, other in list(_held.items()) if os.path.samestat(status, other) and _held.pop(file, None))
-    file = next(same, None) or FileIO(path)
+    same = (file for file, other in list(_held.items()) if os.path.samestat(status, other))
+    file = next((each for each in same if _held.pop(each, None) is not None), None) or FileIO(path)
     try:
         file.seek(0)
         yield file

@@ -54,6 +54,8 @@ def _run(request: Mapping[str, Any]) -> str:
             check_unused(artifact, may_have_files=request["may_have_files"])
         case "upload":
             upload(artifact, Path(request["folder"]), request["owner"], _print)
+        case action:
+            raise ValueError(f"{action!r} is not an action of a transfer")
     return ""
 
 

@@ -5,10 +5,9 @@ from __future__ import annotations
 import hashlib
 from collections.abc import Iterator
 from contextlib import contextmanager
-from functools import partial
 from itertools import islice
 from pathlib import Path
-from typing import Protocol
+from typing import Any, Protocol
 
 from disttrain_contract.artifacts import HUB_SCHEME, Artifact
 from disttrain_runtime.bundle.packages import prefer_bundled_hub
@@ -105,7 +104,8 @@ class HubSource:
             raise TransferError(f"{error}. Install huggingface_hub 1.0 or newer") from None
         default = get_session()  # It has no timeout. Its class depends on the version of huggingface_hub.
         options = {"event_hooks": default.event_hooks, "follow_redirects": True, "timeout": _TIMEOUT_SECONDS}
-        set_client_factory(partial(type(default), **options))
+        client_class: Any = type(default)
+        set_client_factory(lambda: client_class(**options))
         self._artifact = artifact
         name = artifact.uri.removeprefix(HUB_SCHEME)
         self._kind = "dataset" if name.startswith("datasets/") else "model"

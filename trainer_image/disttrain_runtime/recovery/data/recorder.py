@@ -338,8 +338,9 @@ class DataRecorder:
         self.batches += count
         if any(tracker.has_outdated_state for tracker in self._passes):
             self._states.encoded.pop(0, None)  # It was taken before the streams could be examined.
-        for positions in (*self._passes, self._states):
-            positions.drop_before(self.first_repeated)
+        for tracker in self._passes:
+            tracker.drop_before(self.first_repeated)
+        self._states.drop_before(self.first_repeated)
 
     @property
     def can_verify(self) -> bool:

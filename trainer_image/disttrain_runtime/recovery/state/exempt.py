@@ -99,7 +99,7 @@ def is_client(value: object) -> bool:
     """
     members, seen = [value], {id(value)}
     for member in members:
-        cls = type(member)
+        cls: type = type(member)
         if issubclass(cls, io.IOBase):
             if not issubclass(cls, io.StringIO | io.BytesIO) and "r" not in str(getattr(member, "mode", "r")):
                 return True

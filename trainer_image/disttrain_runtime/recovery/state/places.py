@@ -152,7 +152,8 @@ class Walk:
         self.places.append(place)
 
     def _visit(self, path: str, value: Any, parent: Place | None) -> None:
-        cls, kind = type(value), self._kinds.get(id(value))
+        cls: type = type(value)
+        kind = self._kinds.get(id(value))
         if issubclass(cls, PIPELINE):
             for name, dataset in samples.list_datasets(path, value):
                 if id(dataset) not in self._datasets:
@@ -173,10 +174,8 @@ class Walk:
         elif not is_script_module(cls.__module__):
             ignored = list_caches(value).union(_MODULE_INTERNALS if ignored else ())
         may_be_left_out = kind is Kind.CONTAINER and path in self._graph.library_paths and path not in self._graph.data
-        has_body = (may_be_left_out or kind not in (Kind.CONTAINER, Kind.TUPLE)) and reading.find_native_base(
-            cls
-        ) is not None
-        has_body &= not reading.may_differ(value)
+        has_body = may_be_left_out or kind not in (Kind.CONTAINER, Kind.TUPLE)
+        has_body = has_body and reading.find_native_base(cls) is not None and not reading.may_differ(value)
         self._add_object(Place(path, value, parent, scope=scope, ignored=ignored, has_body=has_body))
 
     def _add_object(self, place: Place) -> None:

@@ -16,7 +16,7 @@ import sys
 import threading
 import types
 from collections import OrderedDict, deque
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
 from itertools import islice
 from pathlib import PurePath
@@ -96,7 +96,8 @@ def read_attributes(value: Any) -> dict[str, Any]:
 
 def list_children(value: Any) -> list[tuple[str, Any]]:
     """Return the objects in the body of an object, each with the end of its path. No key is part of a path."""
-    if issubclass(type(value), set | frozenset | Tensor) or not find_native_base(type(value)):
+    cls: type = type(value)
+    if issubclass(cls, set | frozenset | Tensor) or not find_native_base(cls):
         return []
     items = _iterate(value, with_keys=False) if issubclass(type(value), CONTAINERS) else _list_referents(value)
     return [(f"[#{index}]", item) for index, item in enumerate(islice(items, MAX_ITEMS))]
@@ -105,8 +106,10 @@ def list_children(value: Any) -> list[tuple[str, Any]]:
 def _iterate(container: Any, *, with_keys: bool) -> Iterator[Any]:
     base: Any = next(each for each in (OrderedDict, *CONTAINERS) if issubclass(type(container), each))
     if issubclass(base, dict):
-        return iter(base.items(container) if with_keys else base.values(container))
-    return iter(base.__iter__(container))
+        items: Iterable[Any] = base.items(container) if with_keys else base.values(container)
+    else:
+        items = base.__iter__(container)
+    return iter(items)
 
 
 def _list_referents(value: object) -> list[Any]:
@@ -123,7 +126,8 @@ def read_body(value: Any) -> Any:
     Raises:
         UnreadableError: The object is from an extension module that offers no way to read it.
     """
-    if (base := find_native_base(cls := type(value))) is None:
+    cls: type = type(value)
+    if (base := find_native_base(cls)) is None:
         return None
     if issubclass(cls, CONTAINERS):
         return _read_items(value)
@@ -139,7 +143,8 @@ def read_body(value: Any) -> Any:
         if cls is not types.MethodType and cls is not types.BuiltinFunctionType:  # They would be looked up by name.
             return reduce_object(value)
     is_standard = get_package(base) in sys.stdlib_module_names and base.__flags__ & _HAS_REFERENTS
-    if is_standard or get_package(base) == "torch" or base.__hash__ not in (object.__hash__, None):
+    hash_method: object = base.__hash__
+    if is_standard or get_package(base) == "torch" or hash_method not in (object.__hash__, None):
         frame = value.gi_frame if cls is types.GeneratorType else None
         name = value.__name__ if cls is types.BuiltinFunctionType else None
         return [name, frame and frame.f_lasti, *_list_referents(value)]

@@ -80,7 +80,8 @@ def can_copy(value: object, is_known: Callable[[object], bool]) -> bool:
     if not is_plain_class(type(value)):
         return issubclass(type(value), enum.Enum)
     room = MAX_DATA_BYTES if is_data(value) else float("inf")
-    members, seen = [value], {id(value)}
+    members: list[Any] = [value]
+    seen = {id(value)}
     for member in members:
         kind = classify(member)
         if kind in (Kind.TENSOR, Kind.ARRAY):
@@ -113,7 +114,8 @@ def _list_children(value: Any, kind: Kind) -> list[Any] | None:
         return [value.__callback__]
     if kind is Kind.RESOURCE and is_plain(value):  # Without attributes, it may be a sentinel that is compared by `is`.
         return list(read_attributes(value).values()) or None
-    is_python = type(value).__new__ is object.__new__ or type(value) is types.SimpleNamespace
+    constructor: object = type(value).__new__
+    is_python = constructor is object.__new__ or type(value) is types.SimpleNamespace
     if kind in (Kind.OBJECT, Kind.FOREIGN) and is_python and not has_finalizer(type(value)):
         return list(read_attributes(value).values())
     return None

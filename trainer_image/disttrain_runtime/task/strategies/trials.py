@@ -87,7 +87,7 @@ def capture_objects(*roots: object) -> Callable[[], None]:
 
     def restore() -> None:
         for scope, before in variables:
-            for name in (before.keys() | scope.read().keys()).difference(scope.ignored):
+            for name in (each for each in before.keys() | scope.read().keys() if each not in scope.ignored):
                 scope.set(name, before.get(name, MISSING))
         for module, mode in modules:
             module.training = mode

@@ -63,7 +63,7 @@ class Tensors(Carrier):
         values = graph.by_kind[Kind.TENSOR] | graph.by_kind[Kind.ARRAY]
         values = {path: value for path, value in values.items() if path not in skipped and _has_own_values(value)}
         modules = graph.list_modules().values()
-        tables = [*map(get_parameter_table, modules), *map(get_buffer_table, modules)]
+        tables: list[Mapping[str, Any]] = [*map(get_parameter_table, modules), *map(get_buffer_table, modules)]
         members = {id(tensor) for table in tables for tensor in table.values()}
         large = {path for path, v in values.items() if id(v) not in members and count_bytes(v) > LARGE_BYTES}
         shapes = {each.shape for each in parameters.values() if large and not nn.parameter.is_lazy(each)}

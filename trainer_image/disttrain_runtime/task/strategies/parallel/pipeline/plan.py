@@ -311,7 +311,8 @@ class Pipeline(ShardedPlan):
             # A layer without parameters saves little, and may change the input that the recomputation needs.
             layers = map(root.get_submodule, all_names)
             apply_activation_checkpointing([layer for layer in layers if list(layer.parameters())])
-        runner = SegmentRunner(root, self._layers, self.device, self.tensor_sharder and self.tensor_sharder.randomness)
+        randomness = self.tensor_sharder.randomness if self.tensor_sharder is not None else None
+        runner = SegmentRunner(root, self._layers, self.device, randomness)
         self.chunks = {
             index: VirtualStage(list(map(root.get_submodule, names[index])), runner, self.precision)
             for index in indices
