@@ -15,6 +15,7 @@ import sys
 import threading
 import types
 from pathlib import Path
+from typing import Any
 
 from torch import Tensor, nn
 from torch.optim import Optimizer
@@ -99,7 +100,7 @@ def is_client(value: object) -> bool:
     """
     members, seen = [value], {id(value)}
     for member in members:
-        cls: type = type(member)
+        cls: Any = type(member)
         if issubclass(cls, io.IOBase):
             if not issubclass(cls, io.StringIO | io.BytesIO) and "r" not in str(getattr(member, "mode", "r")):
                 return True

@@ -152,7 +152,7 @@ class Walk:
         self.places.append(place)
 
     def _visit(self, path: str, value: Any, parent: Place | None) -> None:
-        cls: type = type(value)
+        cls: Any = type(value)
         kind = self._kinds.get(id(value))
         if issubclass(cls, PIPELINE):
             for name, dataset in samples.list_datasets(path, value):

@@ -96,7 +96,7 @@ def read_attributes(value: Any) -> dict[str, Any]:
 
 def list_children(value: Any) -> list[tuple[str, Any]]:
     """Return the objects in the body of an object, each with the end of its path. No key is part of a path."""
-    cls: type = type(value)
+    cls: Any = type(value)
     if issubclass(cls, set | frozenset | Tensor) or not find_native_base(cls):
         return []
     items = _iterate(value, with_keys=False) if issubclass(type(value), CONTAINERS) else _list_referents(value)
