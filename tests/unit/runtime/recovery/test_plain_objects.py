@@ -2,6 +2,7 @@
 
 import configparser
 import ctypes
+import json
 import socket
 import threading
 import uuid
@@ -17,6 +18,7 @@ from torch import distributions, nn
 from torch.utils.data import ConcatDataset, DataLoader, DistributedSampler, Subset, TensorDataset
 
 from disttrain_runtime.recovery.tracking import adapters, plain
+from disttrain_runtime.recovery.tracking.encoding import Encoded
 from disttrain_runtime.recovery.tracking.graph import ObjectGraph
 from support.harness.tracked_state import Process, restart
 
@@ -133,6 +135,7 @@ def test_new_subset_refers_to_the_pool_that_only_its_predecessor_held():
     export = old.save()
     assert new.load(export) == {} and not any(entry.tensors for entry in export.entries.values())
     assert new.owner.value.dataset is pool and new.owner.value.indices == [3, 5]
+    assert new.state.tracker.loaded_data == {"owner=value"}
 
 
 def test_large_new_dataset_is_not_copied(monkeypatch):
@@ -152,7 +155,7 @@ def test_sampler_of_a_new_loader_stays_that_of_the_loader():
     loader = DataLoader(range(9), sampler=DistributedSampler(range(9), 1, 0))
     new.owner.value = new.owner.argument = loader.sampler
     assert new.load(old.save()) == {}
-    assert new.owner.value is new.owner.argument is loader.sampler
+    assert new.owner.value is new.owner.argument is loader.sampler and not new.state.tracker.loaded_data
 
 
 def test_sampler_of_another_number_of_ranks_is_not_restored():
@@ -160,6 +163,15 @@ def test_sampler_of_another_number_of_ranks_is_not_restored():
     old.owner.value = DistributedSampler(range(9), 2, 0)
     new.load(old.save())
     assert (new.owner.value.num_replicas, new.owner.value.rank) == (3, 2)
+
+
+def test_stored_weak_reference_cannot_call_a_function_of_the_script():
+    calls = []
+    process = Process(lambda: lambda _: calls.append(1))
+    reference = ["weak", ["new", "container", "builtins:set", None, []], ["path", "owner.value"]]
+    export = process.save()
+    export.entries["owner=reference"] = Encoded(json.dumps(reference))
+    assert (list(process.load(export)), calls) == (["owner.reference"], [])
 
 
 def test_gradients_that_a_library_keeps_in_a_parameter_are_not_copied():

@@ -646,7 +646,7 @@ class Decoder:
             "shard": self._decode_shard,
             "array": self._decode_array,
             "objects": self._decode_objects,
-            "weak": lambda target, callback: weakref.ref(self._decode(target), self._decode(callback)),
+            "weak": self._decode_weak,
             "generator": self._decode_generator,
         }
 
@@ -683,6 +683,12 @@ class Decoder:
     def _decode_output(self, name: str, progress: int | str | None, path: str | None = None) -> Placeholder:
         self.has_outputs = True
         return Placeholder(name, progress, path)
+
+    def _decode_weak(self, target: Any, callback: Any) -> Any:
+        target, callback = self._decode(target), self._decode(callback)
+        if not plain.is_weak_callback(callback):
+            raise LookupError("the callback of a weak reference")
+        return weakref.ref(target, callback)
 
     def _decode_label(self, label: str) -> Any:
         self.has_data |= plain.is_data(self._labeled[label])

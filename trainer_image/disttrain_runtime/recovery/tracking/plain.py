@@ -76,7 +76,8 @@ def can_copy(value: object, is_known: Callable[[object], bool]) -> bool:
     `is_known` returns whether the other process has an object already, so that it is not copied.
     """
     if type(value) is weakref.ref:
-        return is_known(value()) and (value.__callback__ is None or is_known(value.__callback__))
+        callback = value.__callback__
+        return is_known(value()) and is_weak_callback(callback) and (callback is None or is_known(callback))
     if not is_plain_class(type(value)):
         return issubclass(type(value), enum.Enum)
     room = MAX_DATA_BYTES if is_data(value) else float("inf")
@@ -100,6 +101,12 @@ def can_copy(value: object, is_known: Callable[[object], bool]) -> bool:
     return True
 
 
+def is_weak_callback(callback: object) -> bool:
+    """Return whether a copied weak reference may have a callback, which could otherwise run any code during a load."""
+    is_function = type(callback) is types.FunctionType
+    return callback is None or (is_function and callback.__module__ in ("weakref", "_weakrefset"))
+
+
 def _count_bytes(value: Any) -> int:
     return int(value.numel() * value.element_size() if hasattr(value, "numel") else value.nbytes)
 
@@ -111,7 +118,7 @@ def _list_children(value: Any, kind: Kind) -> list[Any] | None:
     if kind in (Kind.VALUE, Kind.TENSOR, Kind.ARRAY, Kind.GENERATOR) or issubclass(type(value), _LEAVES):
         return []
     if type(value) is weakref.ref:
-        return [value.__callback__]
+        return [value.__callback__] if is_weak_callback(value.__callback__) else None
     if kind is Kind.RESOURCE and is_plain(value):  # Without attributes, it may be a sentinel that is compared by `is`.
         return list(read_attributes(value).values()) or None
     constructor: object = type(value).__new__

@@ -392,7 +392,7 @@ class CheckedState:
         export = replace(record.export, checksums={}) if is_resized else record.export
         if is_changed:
             export, can_refuse = replace(export, checksums={}, constants={}), False
-        self._load_record(record, export, is_changed=is_changed)
+        self._load_record(record, export, is_changed=is_changed, is_resized=is_resized)
         self._check_weights(record, record, omitted=record.frozen)
         is_optimizer_equal = self._check_client(record, allows_changes=is_changed)
         if not is_optimizer_equal and can_refuse and record.is_client_plain and not is_resized:
@@ -411,7 +411,7 @@ class CheckedState:
             return self._misfit
         return Deviation.REPORTING
 
-    def _load_record(self, record: StateRecord, export: Export, *, is_changed: bool) -> None:
+    def _load_record(self, record: StateRecord, export: Export, *, is_changed: bool, is_resized: bool) -> None:
         self._misfit = Deviation.INCOMPLETE
         if is_changed:
             self._misfit = Deviation.CHOSEN
@@ -423,6 +423,9 @@ class CheckedState:
             )
         self._check_buffers(record)
         self.carried.load(export, self._checks, self._misfit)
+        if is_resized and (tracker := self.carried.tracker) is not None and tracker.loaded_data:
+            names = [tracker.describe(key) for key in sorted(tracker.loaded_data)]
+            self._checks.add_unchecked(f"{summarize_names(names)}, which may be the share of a rank in the old group")
         self.restored_attempt = record.attempt
         self.restored_file_mark = record.file_mark
         self.restored_lineage = record.lineage
@@ -508,7 +511,7 @@ class CheckedState:
             export = replace(export, checksums={}, constants={})
         if self._roots.is_tracked and (path := find_tensors_file(directory, rank, is_resized=is_resized)) is not None:
             self._load_tensors(StateFile(path, os.O_RDONLY).read())
-        self._load_record(record, export, is_changed=is_changed)
+        self._load_record(record, export, is_changed=is_changed, is_resized=is_resized)
         if record.layout != self._layout:
             self._checks.add_unchecked("the weights and the optimizer state, which were saved in another layout")
             return

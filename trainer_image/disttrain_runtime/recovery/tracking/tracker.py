@@ -52,6 +52,7 @@ class StateTracker:
         graph: The objects of the set-up that are tracked or excluded.
         tensors: The carrier of its tensors and arrays.
         clock: Describes the clock of this process, for `convert_clocks` in another.
+        loaded_data: The keys of the entries in which a load has put another process's dataset or sampler.
         copied_ids: The IDs of the objects that training has created and that the last `encode` has copied.
         covered: The paths of the objects whose state dicts the last `encode` has copied. Nothing in them is reported.
     """
@@ -66,6 +67,7 @@ class StateTracker:
         self._step = self._num_reviews = self._num_known_entries = 0
         self.copied_ids: set[int] = set()
         self.covered: list[str] = []
+        self.loaded_data: set[str] = set()
         self._data_keys: set[str] = set()
         """The loaded entries with a new dataset or sampler, for which this process may have kept its own."""
         graph = self.graph = walk_roots(roots)
@@ -290,6 +292,7 @@ class StateTracker:
             if decoder.has_outputs or (decoder.has_data and has_own):
                 own = current[key] if key in current else self._variables.get_value(key)
                 value, omitted = outputs.fill_placeholders(value, own, graph.paths, list_data_in_use)
+                self.loaded_data.update([key] if decoder.has_data and value is not own else ())
                 if omitted := [part for part in omitted if type(part) is not outputs.Placeholder or part.progress]:
                     is_needed = any(map(outputs.may_affect_training, omitted))
                     kind = Deviation.INCOMPLETE if is_needed else Deviation.REPORTING

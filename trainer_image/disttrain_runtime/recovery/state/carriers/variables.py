@@ -117,7 +117,7 @@ class Variables(Carrier):
         except EncodingError as error:
             # The variable of a thread's queue is an entry if an earlier queue in it has outlived its thread.
             is_of_thread = holders.is_queue(value) and value not in self._own_queues
-            # The script may build a large dataset again. If it does not, the comparison names the variable.
+            # The script may build a large dataset again. If it does not, the digests of the batches differ.
             if not (is_of_thread or plain.is_data(value)):
                 raise_if_lost(value, error, is_script=scope.is_script)
         return None
