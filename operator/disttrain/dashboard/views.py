@@ -135,8 +135,11 @@ def _find_log_rank(job: Job, failure: Json) -> int:
     """Return the rank that has failed, or else the first rank of the pod that has."""
     if failure.get("rank") is not None:
         return int(failure["rank"])
-    pods = [names.pod_name(job.name, index) for index in job.members]
-    return pods.index(failure["pod"]) * job.processes if failure.get("pod") in pods else 0
+    # A pod whose place a standby has taken is no member any more. It has begun with its index as its group rank.
+    for indices in (job.members, range(len(job.members))):
+        if failure.get("pod") in (pods := [names.pod_name(job.name, index) for index in indices]):
+            return pods.index(failure["pod"]) * job.processes
+    return 0
 
 
 def _build_timeline(status: Json, now: datetime) -> list[Json]:

@@ -136,7 +136,8 @@ def _list_problem_samples(status: Status) -> Iterator[JobSample]:
     if (failure := find_failure_reason(status)) is not None:
         yield JobSample("failure", 1, (failure,))
     tested = find(status.conditions, ConditionType.RECOVERABLE)
-    if tested is not None and tested.status == "False" and not is_finished(status) and not _is_suspended(status):
+    may_fail = not (is_finished(status) or status.outputs or _is_suspended(status))
+    if tested is not None and tested.status == "False" and may_fail:
         yield JobSample("unrecoverable", 1, (tested.reason,))
     for reason in list_result_problems(status):
         yield JobSample("result_problem", 1, (reason,))

@@ -117,6 +117,8 @@ def test_only_an_active_job_is_unrecoverable(condition: str, activity: str | Non
     tested = own | {"type": "Recoverable", "status": "False", "reason": "StateNotCarried"}
     values = scrape_job(make_job(conditions=[own, tested], goodput={"current": activity, "since": CREATED}))
     assert {key for key in values if key.startswith(("failure", "unrecoverable"))} == expected
+    uploading = make_job(conditions=[tested], outputs=[{"name": "model", "storageUri": "s3://models/a"}])
+    assert "unrecoverable StateNotCarried" not in scrape_job(uploading)
 
 
 def test_checkpoint_from_fast_clock_has_age_zero() -> None:
