@@ -70,8 +70,10 @@ class Chooser(str, Enum):
     """Nothing shows that the script trains more than once."""
     LOOP = "Loop"
     """The call is in a `for` whose variable names it, as a fold or as a trial of the script's own search."""
+    UNNAMED_LOOP = "UnnamedLoop"
+    """The call is in another loop, which may fetch trials or only retry. No edit of a file is attributed to it."""
     SEARCH = "Search"
-    """A library for searches drives the script, or the call is in a loop that does not name it."""
+    """A library for searches drives the script."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -170,6 +172,7 @@ def decide_start(
     if start.trained_weights not in (0, saved.trained_weights):
         names = []  # The script has loaded its own checkpoint, with the settings that training had reached.
     is_resized = saved.world_size != start.world_size
+    may_draw = start.chooser in (Chooser.SEARCH, Chooser.UNNAMED_LOOP)
     files = sorted({*_list_edited_modules(saved, start), *(PurePath(path).name for path in explained)})
     is_edited_job = saved.code_id != start.code_id or (saved.run and start.run and saved.run != start.run)
     if saved.job_uid != start.job_uid:
@@ -180,7 +183,7 @@ def decide_start(
             decision = Decision.TAKE_SETTINGS
     elif is_edited_job or (is_task and (files or changes)):
         decision = Decision.TAKE_SETTINGS
-    elif start.chooser is Chooser.SEARCH and (drawn := _list_drawn(names, saved, start, is_explained=bool(explained))):
+    elif may_draw and (drawn := _list_drawn(names, saved, start, is_explained=bool(explained))):
         # An edit or a resize at the same time does not explain them.
         return Verdict(decision=Decision.BEGIN_AGAIN, change=_describe_settings(drawn))
     elif files:

@@ -461,8 +461,10 @@ def run_stages(folder, incarnation, rate, **fields):
         ("0.2", {}, 0, [0, 0]),
         ("0.2", {"has_search_library": True}, 601, [0, 0]),
         ("0.2", {}, 601, None),
+        ("0.12543678", {"is_named": False}, 601, [10, 10]),
+        ("0.2", {"is_named": False}, 601, None),
     ],
-    ids=["same", "measured", "short", "search", "long"],
+    ids=["same", "measured", "short", "search", "long", "measured in a retry loop", "long in a retry loop"],
 )
 def test_call_that_begins_again_takes_the_later_ones_with_it(tmp_path, monkeypatch, rate, fields, seconds, steps):
     monkeypatch.setattr(time, "time", lambda: 1e9)
@@ -472,7 +474,7 @@ def test_call_that_begins_again_takes_the_later_ones_with_it(tmp_path, monkeypat
     monkeypatch.setattr(time, "time", lambda: 1e9 + seconds)
     if steps is None:
         with pytest.raises(RunChangedError, match=r"\(rate\).* more than ten minutes"):
-            next(run_stages(tmp_path, 2, rate)).restore()
+            next(run_stages(tmp_path, 2, rate, **fields)).restore()
         rate, steps = "0.12345678", [10, 10]
     assert [rank.restore().step for rank in run_stages(tmp_path, 3, rate, **fields)] == steps
 

@@ -209,8 +209,10 @@ class CallIdentity:
     def chooser(self) -> Chooser:
         """What may have chosen the settings."""
         is_repeated = self.entry is not None and self.entry.is_repeated
-        if self.has_search_library or not (self.entry or self).is_named:
+        if self.has_search_library:
             return Chooser.SEARCH
+        if not (self.entry or self).is_named:
+            return Chooser.UNNAMED_LOOP
         return Chooser.LOOP if self.iteration or is_repeated else Chooser.NOTHING
 
     def build_origin(self, code_id: str, run: str, world_size: int) -> Origin:
