@@ -222,6 +222,9 @@ def _update_rules() -> Iterator[Schema]:
         ),
         "!has(self.spec.strategy) || !has(self.spec.strategy.privacy)": f"in a job with strategy.privacy. {recreate}",
         "!has(oldSelf.status) || !has(oldSelf.status.completionTime)": f"after the job has finished. {recreate}",
+        "!has(oldSelf.status) || !has(oldSelf.status.outputs) || has(oldSelf.status.completionTime)": (
+            f"while the outputs of the finished program are uploaded. {recreate}"
+        ),
         # An operator that has not recorded the present code could not tell that it has changed.
         "!has(oldSelf.status) || !has(oldSelf.status.incarnation) || oldSelf.status.incarnation == 0 || "
         "has(oldSelf.status.completionTime) || "

@@ -168,7 +168,7 @@ def _decide(observed: ObservedJob, now: datetime) -> Plan:
 
 def _store_outputs(observed: ObservedJob, now: datetime) -> Plan | None:
     """Continue with a job whose program has finished, which needs no quota. Return None for any other job."""
-    return (_resume(observed, now) or upload.reconcile(observed, now)) if observed.job.status.outputs else None
+    return upload.reconcile(observed, now) if observed.job.status.outputs else None
 
 
 def _resume(observed: ObservedJob, now: datetime) -> Plan | None:

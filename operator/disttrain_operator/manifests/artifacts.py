@@ -70,6 +70,11 @@ def reduce_to_upload(spec: Manifest) -> Manifest:
         if container.get("name") == names.INIT_CONTAINER or _is_plain_sidecar(container)
     ]
     kept = {key: value for key, value in spec.items() if key not in ("resourceClaims", "resources", "schedulingGroup")}
+    # Kubernetes adds these only to a pod that requests the devices, and this one may be confined to their nodes.
+    devices = [name for name in raw.obj(raw.obj(spec["containers"][0], "resources"), "limits") if "/" in name]
+    if devices:
+        added = ({"key": name, "operator": "Exists", "effect": "NoSchedule"} for name in devices)
+        kept["tolerations"] = [*raw.items(spec, "tolerations"), *added]
     return kept | {"initContainers": init_containers, "containers": [reduce(spec["containers"][0])]}
 
 

@@ -71,6 +71,7 @@ PRIVATE = {"command": None, "entrypoint": "a:b", "strategy": {"privacy": {"noise
         ("bucket", STARTED, {"checkpoint": {"remote": "file:///bucket"}}, "without spec.checkpoint.volume"),
         ("private", STARTED, PRIVATE, "with strategy.privacy"),
         ("finished", STARTED | {"completionTime": "2030-01-01T00:00:00Z"}, {}, "after the job has finished"),
+        ("uploading", STARTED | {"outputs": [{"name": "a", "storageUri": "s3://a/b"}]}, {}, "are uploaded"),
         ("older", {"incarnation": 1}, {}, "until the operator has set status.revision"),
         ("previous", {"incarnation": 1, "revision": {"digest": "a"}}, {}, "Upgrade the operator"),
     ],

@@ -3536,6 +3536,15 @@ spec:
           message: 'spec.source, spec.revision, spec.command, spec.args and spec.pip cannot be changed after the job has finished.
             Delete the job and apply it again; its checkpoints are kept (see spec.checkpoint.resume), unless it has whenDeleted:
             Delete.'
+        - rule: (!has(oldSelf.status) || !has(oldSelf.status.outputs) || has(oldSelf.status.completionTime)) || (has(self.spec.source)
+            == has(oldSelf.spec.source) && (!has(self.spec.source) || self.spec.source == oldSelf.spec.source) && has(self.spec.revision)
+            == has(oldSelf.spec.revision) && (!has(self.spec.revision) || self.spec.revision == oldSelf.spec.revision) &&
+            has(self.spec.command) == has(oldSelf.spec.command) && (!has(self.spec.command) || self.spec.command == oldSelf.spec.command)
+            && has(self.spec.args) == has(oldSelf.spec.args) && (!has(self.spec.args) || self.spec.args == oldSelf.spec.args)
+            && has(self.spec.pip) == has(oldSelf.spec.pip) && (!has(self.spec.pip) || self.spec.pip == oldSelf.spec.pip))
+          message: 'spec.source, spec.revision, spec.command, spec.args and spec.pip cannot be changed while the outputs of
+            the finished program are uploaded. Delete the job and apply it again; its checkpoints are kept (see spec.checkpoint.resume),
+            unless it has whenDeleted: Delete.'
         - rule: (!has(oldSelf.status) || !has(oldSelf.status.incarnation) || oldSelf.status.incarnation == 0 || has(oldSelf.status.completionTime)
             || (has(oldSelf.status.revision) && has(oldSelf.status.revision.programDigest))) || (has(self.spec.source) ==
             has(oldSelf.spec.source) && (!has(self.spec.source) || self.spec.source == oldSelf.spec.source) && has(self.spec.revision)

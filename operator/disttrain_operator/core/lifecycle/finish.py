@@ -12,6 +12,7 @@ from datetime import datetime, timedelta
 
 from disttrain_contract.failures import FailureClass
 from disttrain_contract.labels import KEEP_CLAIM
+from disttrain_contract.names import UPLOAD_INDEX
 from disttrain_operator.core import timing
 from disttrain_operator.core.actions import Action, DeleteJob, DeletePod, Plan, StopPod
 from disttrain_operator.core.conditions import ConditionType, WarningType, find, is_true
@@ -208,7 +209,9 @@ def _clean_up_pods(observed: ObservedJob, now: datetime) -> Iterator[Action]:
     pods = (*members, *standbys)
     if job.spec.clean_pod_policy is CleanPodPolicy.NONE:
         yield from group.stop_agents(job, pods, _STOP_REASON)  # Otherwise they would keep training or waiting.
-        yield from (_delete(pod) for pod in pods if pod.ip is None and pod.exit is None and not pod.deleting)
+        # These take no assignment.
+        unreachable = (pod for pod in pods if pod.ip is None or pod.index == UPLOAD_INDEX)
+        yield from (_delete(pod) for pod in unreachable if pod.exit is None and not pod.deleting)
         if job.spec.queue is not None and _has_grace_ended(job, now):  # Kueue gives its quota to the next job.
             yield from (StopPod(p.name, p.uid) for p in pods if _uses_resources(p) and _can_be_stopped(p))
     elif job.spec.clean_pod_policy is CleanPodPolicy.ALL:
@@ -351,7 +354,7 @@ def _get_last_step(status: Status) -> int | None:
 def _count_lost_steps(spec: Spec, status: Status) -> int | None:
     """Return the number of finished steps that a later job would have to repeat, if that is known."""
     step, stored = _get_last_step(status), _find_stored_step(spec, status)
-    if step is None or stored is None:
+    if step is None or stored is None or status.outputs:
         return None
     return max(0, step - stored)
 

@@ -24,6 +24,8 @@ from disttrain_operator.core.workers.members import all_member_pods
 
 RETRY = timedelta(seconds=30)
 """How long an upload pod that has failed stays, so that its log can be read and a crash loop is slow."""
+START_LIMIT = timedelta(minutes=3)
+"""How long the pod may be unable to start, as while a node is added, before the upload counts as blocked."""
 
 
 def begin_or_conclude(observed: ObservedJob, status: Status, now: datetime) -> Plan:
@@ -38,8 +40,10 @@ def begin_or_conclude(observed: ObservedJob, status: Status, now: datetime) -> P
 def reconcile(observed: ObservedJob, now: datetime) -> Plan:
     """Keep an upload pod running, and let the job succeed when one has."""
     job = observed.job
+    if finish.was_suspended(job.status):
+        return _resume(observed, now)
     pod = next((pod for pod in observed.pods if not pod.foreign and pod.index == names.UPLOAD_INDEX), None)
-    is_current = pod is not None and pod.incarnation == job.status.incarnation  # An older one may have other outputs.
+    is_current = pod is not None and pod.uid not in job.status.replacing
     status = progress.apply_reports(observed, now)  # The members' final reports may be late.
     status = replace(status, finished=job.status.finished, last_recovery=job.status.last_recovery)
     if not job.run.outputs or (pod is not None and is_current and pod.exit is not None and pod.exit.exit_code == 0):
@@ -53,14 +57,24 @@ def reconcile(observed: ObservedJob, now: datetime) -> Plan:
             f"{result.DEFECT_PREFIX}spec.activeDeadlineSeconds has passed before its outputs were stored: {message}"
         )
         return finish.fail(observed, status, now, "DeadlineExceeded", message)
+    is_waiting = pod is not None and pod.waiting is not None and reason == UPLOADING
     actions = (*_release_workers(observed), *_keep_pod_running(observed, pod, is_current=is_current))
     has_timer = any(each.exit is not None and (each is pod or each.outlives_trainer) for each in observed.pods)
     return Plan(
         status=_describe(observed, status, reason, message, now),
         actions=actions,
-        requeue_at=timing.earliest(deadline, now + RETRY if has_timer else None),
+        requeue_at=timing.earliest(deadline, now + RETRY if has_timer or is_waiting else None),
         reason=message,
     )
+
+
+def _resume(observed: ObservedJob, now: datetime) -> Plan:
+    """End a suspension without a new incarnation, which would count as a restart. An old pod may have other outputs."""
+    message = "the upload continues with a new pod"
+    status = set_job_condition(observed, observed.job.status, ConditionType.SUSPENDED, False, "Resumed", message, now)
+    status = replace(status, start_time=now, replacing=tuple(pod.uid for pod in observed.pods if not pod.foreign))
+    status = _describe(observed, status, UPLOADING, "its outputs are being stored", now)
+    return Plan(status=status, requeue_at=now, reason=message)
 
 
 def _list_outputs(observed: ObservedJob, *, is_stored: bool) -> tuple[OutputState, ...]:
@@ -79,7 +93,8 @@ def _describe_pod(observed: ObservedJob, pod: Pod | None) -> tuple[str, str]:
     if report is not None and report.preparation is not None and report.preparation.activity:
         return UPLOAD_BLOCKED if report.preparation.is_blocked else UPLOADING, report.preparation.activity
     if pod.waiting is not None:
-        return UPLOADING, f"pod {pod.name} cannot start yet: {pod.waiting.reason}: {pod.waiting.message}"
+        reason = UPLOAD_BLOCKED if pod.waiting_seconds >= START_LIMIT.total_seconds() else UPLOADING
+        return reason, f"pod {pod.name} cannot start yet: {pod.waiting.reason}: {pod.waiting.message}"
     return UPLOADING, "its outputs are being stored"
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from datetime import timedelta
 
 import pytest
 
@@ -15,7 +16,7 @@ from disttrain_contract.names import UPLOAD_INDEX
 from disttrain_operator.core.actions import CreatePod, DeletePod
 from disttrain_operator.core.conditions import ConditionType, WarningType
 from disttrain_operator.core.lifecycle.queueing import list_changes
-from disttrain_operator.core.model import ObservedJob, OutputState
+from disttrain_operator.core.model import CleanPodPolicy, ObservedJob, OutputState
 from disttrain_operator.core.warnings import set_warning
 from disttrain_operator.core.workload import FinishWorkload, QueueState, Request, Workload
 from disttrain_operator.manifests.pod import AgentEndpoint, build_pod
@@ -76,6 +77,7 @@ def test_upload_pod_has_no_devices_and_runs_no_set_up():
     pod = build_pod(job, UPLOAD_INDEX, 1, AgentEndpoint(url=""))
     assert (pod["metadata"]["name"], pod["spec"]["serviceAccountName"]) == ("mnist-upload", "writer")
     assert [each["name"] for each in pod["spec"]["initContainers"]] == ["install-disttrain", "proxy"]
+    assert pod["spec"]["tolerations"] == [{"key": "nvidia.com/gpu", "operator": "Exists", "effect": "NoSchedule"}]
     expected = {"limits": {"memory": "900Gi", "cpu": "50m"}, "requests": {"memory": "512Mi", "cpu": "50m"}}
     assert pod["spec"]["containers"][0]["resources"] == pod["spec"]["initContainers"][0]["resources"] == expected
 
@@ -137,10 +139,24 @@ def test_lost_upload_pod_is_replaced_without_a_failure(uploading, pod, is_replac
 
 
 def test_resumed_job_uploads_again_and_does_not_train(uploading):
-    resumed = plan(plan(uploading, suspend=True).status).status
-    outdated = plan(resumed, dead(UPLOAD_INDEX, 0, "Completed"))  # It may have had other outputs.
+    old = dead(UPLOAD_INDEX, 0, "Completed")  # It may have had other outputs.
+    resumed = plan(plan(uploading, old, suspend=True).status, old).status
+    outdated = plan(resumed, old)
     assert (outdated.status.state, [type(action) for action in outdated.actions]) == ("Uploading", [DeletePod])
-    assert plan(resumed).actions == (CreatePod(UPLOAD_INDEX, 2),)
+    decision = plan(resumed)
+    assert (decision.actions, decision.status.finished) == ((CreatePod(UPLOAD_INDEX, 1),), (0, 1))
+
+
+@pytest.mark.parametrize(("seconds", "state"), [(10.0, "Uploading"), (180.0, "UploadBlocked")])
+def test_pod_that_cannot_start_blocks_the_upload(uploading, seconds, state):
+    pod = make_pod(UPLOAD_INDEX, waiting=("Unschedulable", "no node"), waiting_seconds=seconds)
+    assert plan(uploading, pod).status.state == state
+
+
+def test_job_that_has_failed_publishes_nothing_more(uploading):
+    spec = {"active_deadline": timedelta(0), "clean_pod_policy": CleanPodPolicy.NONE}
+    failed = plan(uploading, pod := uploader(), **spec).status
+    assert (failed.state, plan(failed, pod, **spec).actions) == ("Failed", (DeletePod(pod.name, pod.uid),))
 
 
 def test_local_run_does_not_wait_for_a_fix(uploading):
