@@ -234,12 +234,6 @@ class PackageInstaller:
                 return code, lines
             logger.info("the requirements exclude the installed %s, so another version is installed", conflict)
         return run()
-        constraints.write_text(f"torch=={torch.version}\n")
-        code, lines = run("--constraint", str(constraints))
-        if code == 0 or not any(f"(constraint) torch=={torch.version}" in line for line in lines):
-            return code, lines
-        logger.info("the requirements exclude the installed torch %s, so another version is installed", torch.version)
-        return run()
 
 
 def describe_pip_failure(code: int, lines: Sequence[str]) -> str:
