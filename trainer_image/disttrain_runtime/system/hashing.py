@@ -93,8 +93,12 @@ def open_hashes(record: Any, known: frozenset[str]) -> Any:
     texts = set(_list_strings(record))
     keys, slow_keys = ({match[1] for match in map(form.fullmatch, texts) if match} for form in (_SALTED, _SLOW))
     salted = {_seal(digest, key): current[digest] for key in keys | slow_keys for digest in current}
-    others = (text for text in salted.keys() - texts if text.partition(":")[0] in slow_keys)
-    current |= salted | {_slow_down(text): salted[text] for text in others}
+    current |= salted
+    candidates = {text for text in salted if text.partition(":")[0] in slow_keys}
+    # The many digests of code come last, because they seldom occur outside their tables too.
+    for group in (candidates - texts, candidates & texts):
+        if any(_SLOW.fullmatch(text) for text in texts - current.keys()):
+            current |= {_slow_down(text): salted[text] for text in group}
     return _map_strings(record, lambda text: current.get(text, text))
 
 

@@ -54,6 +54,12 @@ def test_hashes_differ_between_jobs_and_open_only_for_their_values() -> None:
     assert first["b"] != record["b"]
 
 
+def test_digest_of_code_opens_also_outside_its_table() -> None:
+    """A block of `protect` has the same digest for its source and for its only loop."""
+    record = {"source": hash_description("code"), "loops": {"train": hash_description("code")}}
+    assert open_hashes(seal_hashes(record, "job"), list_hashes(record)) == record
+
+
 def test_each_guess_of_a_string_needs_the_slow_hash(monkeypatch: pytest.MonkeyPatch) -> None:
     record = {"word": hash_description("summer2024"), "modules": {"a": hash_description("code")}}
     sealed = seal_hashes(record, "job")
