@@ -12,7 +12,7 @@ from support.harness.script_job import ScriptJob, run_plain
 pytestmark = pytest.mark.torch
 
 BACKGROUND_SAVES = """
-import os, sys, torch, torch.distributed.checkpoint as dcp
+import os, sys, threading, torch, torch.distributed.checkpoint as dcp
 folder = os.environ["DISTTRAIN_JOB_DIR"] + "/last"
 incarnation = int(os.environ["DISTTRAIN_INCARNATION"])
 state = {"weight": torch.zeros(4)}
@@ -21,12 +21,19 @@ if os.path.exists(folder):
     print("loaded", state["weight"].tolist())
     sys.exit()
 optimizer = torch.optim.SGD([torch.ones(1)])
+turn, write_data = threading.Barrier(2), dcp.FileSystemWriter.write_data
+
+def write_after_a_step(*arguments):
+    turn.wait(), turn.wait()
+    return write_data(*arguments)
+
+dcp.FileSystemWriter.write_data = write_after_a_step
 for step in (1, 2):
     optimizer.step()
     if step == 2 or incarnation == 1:
         dcp.FileSystemWriter.finish = lambda *_, **__: os.kill(os.getpid(), 9)
     saving = dcp.async_save({"weight": torch.ones(4) * step}, checkpoint_id=folder)
-    optimizer.step()
+    turn.wait(), optimizer.step(), turn.wait()  # The step falls between the new folder and its first file.
     saving.result()
 """
 FAILS_BETWEEN_COLLECTIVES = """
@@ -102,7 +109,8 @@ def test_kill_in_dcp_save_resumes_from_previous_checkpoint(tmp_path):
 
 
 def test_kill_in_async_save_moves_new_folder_and_restores_overwritten_one(tmp_path):
-    job = ScriptJob(tmp_path, ["python", "-c", BACKGROUND_SAVES], ranks=1)
+    """The name of the folder must not make the failed load look like an error of the network."""
+    job = ScriptJob(tmp_path / "nccl-test", ["python", "-c", BACKGROUND_SAVES], ranks=1)
     job.run(failures=4)  # After each of the two kills, one start fails to load the save.
     assert "last; the earlier files are in place" in job.log
     assert re.findall("loaded (.*)", job.log) == ["[1.0, 1.0, 1.0, 1.0]"]

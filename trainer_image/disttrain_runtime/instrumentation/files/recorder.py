@@ -195,7 +195,9 @@ class SaveRecorder:
         save = self._saves.get(is_background)
         if save is not None and max(save.kinds.values(), default=save.count) < self._count:
             is_repeated = action == "mkdir" or (action != "done" and get_kind(path) in save.kinds)
-            if is_repeated or not save.kinds:
+            # Steps may pass between the folder of a distributed checkpoint and its first file.
+            is_begun = path.endswith(".distcp") and save.actions.get(str(Path(path).parent)) == "mkdir"
+            if is_repeated or not (save.kinds or is_begun):
                 self._close(is_background=is_background)
         save = self._saves.setdefault(is_background, _OpenSave(self._count, self._step))
         previous = save.actions.get(path)

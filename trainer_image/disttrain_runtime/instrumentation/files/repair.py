@@ -35,6 +35,8 @@ _OTHER_CAUSE = re.compile(
     r"gloo|nccl|connection|out of memory|DistNetworkError|DistStoreError|Interrupt", re.IGNORECASE
 )
 """Matches the errors that say nothing about the files that a script has loaded."""
+_FILE_NAME = re.compile(r"<FrameSummary [^>]*>|'[^'\s]*/[^'\s]*'")
+"""Matches the frames that an error of torch's distributed checkpoints includes, and the quoted path of an OSError."""
 _guards: list[LoadGuard] = []
 
 _EXIT = Patch("sys:exit", feature=Feature.SAVE_PROTECTION, scope=Scope.PROCESS)
@@ -229,7 +231,7 @@ class LoadGuard:
 
     def _note_error(self, error: BaseException | None) -> None:
         """Have the job's next incarnation undo the save if this error ends a script that has tried to load it."""
-        if self._has_read and error is not None and not RECORDER.observer and not _OTHER_CAUSE.search(repr(error)):
+        if self._has_read and error is not None and not RECORDER.observer and not _has_other_cause(error):
             with suppress(OSError):
                 _get_note(self.save.name, f"unusable-{records.get_job_uid()}").touch()
 
@@ -240,6 +242,11 @@ class LoadGuard:
 
         _EXIT.install(note_and_exit)
         atexit.register(lambda: self._note_error(getattr(sys, "last_value", None)))
+
+
+def _has_other_cause(error: BaseException) -> bool:
+    """Return whether an error is not about the loaded files. A folder may have any name, such as `nccl-test`."""
+    return _OTHER_CAUSE.search(_FILE_NAME.sub("", repr(error))) is not None
 
 
 def _record_read(safe_open: Handler, filename: Any, *args: Any, **kwargs: Any) -> Any:
