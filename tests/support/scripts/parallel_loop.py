@@ -137,7 +137,13 @@ def main():
     torch.manual_seed(world.get_local_rank("data"))
     batches = range(BATCHES_PER_EPOCH)
     if schedule is None or mesh.get_local_rank() == 0:
-        batches = DataLoader(torch.randn(BATCHES_PER_EPOCH * BATCH, WIDTH), BATCH, shuffle=True, num_workers=1)
+        batches = DataLoader(
+            torch.randn(BATCHES_PER_EPOCH * BATCH, WIDTH),
+            BATCH,
+            shuffle=True,
+            num_workers=1,
+            multiprocessing_context="fork",
+        )
 
     step = 0
     for _ in range(5):
