@@ -24,7 +24,7 @@ from disttrain_runtime.recovery.tracking import holders
 from disttrain_runtime.recovery.tracking.adapters import get_ignored_state
 from disttrain_runtime.recovery.tracking.classes import get_package, list_caches
 from disttrain_runtime.recovery.tracking.graph import BASE_ATTRIBUTES, MISSING, ObjectGraph, Scope
-from disttrain_runtime.recovery.tracking.kinds import Kind, is_script_module
+from disttrain_runtime.recovery.tracking.kinds import Kind, classify_type, is_script_module
 from disttrain_runtime.recovery.tracking.mapped import is_mapped
 from disttrain_runtime.recovery.tracking.watchers import have_same_items
 from disttrain_runtime.torch_compat.modules import MODULE_TABLE, TENSOR_TABLES
@@ -166,6 +166,8 @@ class Walk:
         is_carried = kind in _CARRIED_KINDS or (kind is not None and holders.holds_data(value))
         if is_carried or (kind is None and id(value) in self._graph.paths) or self._is_restored(value):
             return
+        if issubclass(cls, nn.Module) and classify_type(cls) is Kind.RESOURCE:  # Each process has its own DDP wrapper.
+            return
         if scope is None and (value is _GLOBAL_GENERATOR or reading.may_differ(value) or serves_process(value)):
             return
         ignored: Container[str] = _MODULE_INTERNALS if issubclass(cls, nn.Module) else ()
@@ -182,7 +184,7 @@ class Walk:
         is_container, table = issubclass(type(place.value), CONTAINERS), reading.get_table(place.value)
         if is_container and not place.has_body and place.read is not dict and table is None:
             place.due_at = math.inf  # A carrier has all of it.
-        elif len(place.value) <= reading.MAX_ITEMS if is_container else not place.has_body:
+        elif not place.has_body or (is_container and len(place.value) <= reading.MAX_ITEMS):
             self._untouched[place] = (place.value, table, _SEPARATOR), gc.get_referents(place.value, table, _SEPARATOR)
         self._add(place)
 
