@@ -44,8 +44,8 @@ _find_cached_credential = lru_cache(maxsize=4096)(find_credential)
 def encrypt_credentials(node: Any, name: str = "") -> Any:
     """Return the nodes of an `Encoder` with each credential encrypted. `name` is the variable or key of the value."""
     if type(node) is str:
-        find = _find_cached_credential if len(node) <= _MAX_CACHED_LENGTH else find_credential
-        if (name or len(node) >= _MIN_UNNAMED_LENGTH) and (find(node, name) or _has_own_secret(node)):
+        find = _find_cached_credential if (length := len(node)) <= _MAX_CACHED_LENGTH else find_credential
+        if (name or length >= _MIN_UNNAMED_LENGTH) and (find(node, name) or _has_own_secret(node)):
             return _encrypt(node)
         return node
     if type(node) is dict:
@@ -60,7 +60,7 @@ def encrypt_credentials(node: Any, name: str = "") -> Any:
         joined = "\n".join(["", *node])
         if not (_HEADER_START.search(joined) or find_credential(joined) or _has_own_secret(joined)):
             return node
-    return [encrypt_credentials(item) for item in node]
+    return [encrypt_credentials(item) if type(item) in (str, list, dict) else item for item in node]
 
 
 def decrypt_credentials(text: str, name: str) -> str:
