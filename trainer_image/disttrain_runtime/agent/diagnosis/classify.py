@@ -101,10 +101,10 @@ def classify_exit(rank_exit: RankExit) -> Failure | None:
 
 
 def _add_details(failure: Failure, trace: ParsedTraceback | None) -> Failure:
-    """Complete an error of several lines. The message of any other class than CODE already says what matters."""
+    """Complete an error of several lines. The message of a GPU's error or of another class already says enough."""
     if trace is None or not trace.details or failure.traceback != trace.text:
         return failure
-    if failure.failure_class is FailureClass.CODE:
+    if failure.failure_class is FailureClass.CODE and find_gpu_error(trace.full_message) is None:
         failure = replace(failure, message=failure.message.replace(trace.message, trace.summary, 1))
     return replace(failure, traceback=f"{trace.text}\n{trace.details}")
 
