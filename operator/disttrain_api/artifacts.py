@@ -10,6 +10,7 @@ from disttrain_api.schema import ApiModel, DnsLabel, DnsName, Rule, rules
 from disttrain_contract.remote import URL_PATTERN
 
 _HUB_PATTERN = r"^hf://(datasets/)?([A-Za-z0-9_][A-Za-z0-9._-]*/)?[A-Za-z0-9_][A-Za-z0-9._-]*$"
+INPUT_PATTERN = f"{_HUB_PATTERN}|{URL_PATTERN}"
 
 Patterns = Annotated[list[Annotated[str, Field(min_length=1, max_length=256)]], Field(max_length=16)]
 UNIQUE_NAMES_RULE = Rule(
@@ -56,7 +57,7 @@ class Input(_Artifact):
     name: DnsLabel = Field(description="Name of its folder in /inputs.")
     storage_uri: str = Field(
         max_length=1024,
-        pattern=f"{_HUB_PATTERN}|{URL_PATTERN}",
+        pattern=INPUT_PATTERN,
         description="hf://OWNER/MODEL or hf://datasets/OWNER/DATASET on the Hugging Face Hub, or a prefix in a bucket "
         "(s3, gs, az, abfs or file), such as s3://BUCKET/PREFIX.",
     )

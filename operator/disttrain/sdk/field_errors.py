@@ -8,6 +8,7 @@ from typing import Any
 
 from disttrain.sdk.errors import FieldError
 from disttrain.sdk.user_files import shorten
+from disttrain_api.artifacts import INPUT_PATTERN
 from disttrain_contract.remote import SCHEMES, URL_PATTERN
 
 UNKNOWN = "unknown field"
@@ -28,6 +29,7 @@ _FORMS = {
     r"^[A-Za-z][\w-]*$": "the name of an option without its leading dashes, such as learning-rate",
     r"^(auto)$": "a number or auto",
     URL_PATTERN: f"the URL of a bucket ({', '.join(SCHEMES)}) without credentials or a query, such as s3://bucket/runs",
+    INPUT_PATTERN: f"hf://OWNER/MODEL, hf://datasets/OWNER/DATASET or the URL of a bucket ({', '.join(SCHEMES)})",
 }
 """What each pattern of the schemas asks for. A test checks that none is missing."""
 _SERVER_PATTERN = re.compile(r'(?:"(.*)": )?should match \'(.*)\'', re.DOTALL)

@@ -33,6 +33,8 @@ NOT_REASONS = {
     # Values of other status fields.
     "Failed", "Resizing", "Stuck", "Succeeded", "Task", "Trainer", "Lightning",
     "Loop", "Script", "Expected", "Retried", "Rejected", "Records",
+    # The kinds of repetition of a training call.
+    "Search", "UnnamedLoop",
     # The responses, symptoms, conclusions, verdicts and evidence of the escalation.
     "Warn", "RestartRanks", "ReplacePods", "LeaveNode",
     "Bug", "Error", "Exception", "HungMount", "LongPause", "Pause", "Slowness", "WrongState",

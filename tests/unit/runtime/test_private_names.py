@@ -16,7 +16,7 @@ OTHER_NAMES = {
     "_run_exitfuncs _run_module_as_main _run_module_code _shutdown _frozen_importlib _gcd_import _load_unlocked "
     "_is_gil_enabled _normal_accessor _ctypes _queue _socket _thread _csv _iglob _iterate_directories "
     "_rmtree_safe_fd _select_from _user_requested_quit _SimpleCData _type_ _length_ _fields_ _make _IOBase "
-    "_lru_cache_wrapper _ssl _Environ",
+    "_lru_cache_wrapper _ssl _Environ _weakrefset",
     "accelerate": "_models _optimizers _original_forward _shared_state",
     "Lightning": "_AcceleratorConnector _Connector _atomic_save _average_model _data_source "
     "_defer_save_until_validation _early_exit _forward_cache _get_next_version _get_rank _hparams _iterator "
