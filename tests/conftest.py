@@ -9,6 +9,7 @@ import os
 import resource
 import signal
 import sys
+import zlib
 from collections.abc import Generator
 from pathlib import Path
 
@@ -49,6 +50,17 @@ signal.signal(signal.SIGINT, signal.default_int_handler)
 signal.signal(signal.SIGHUP, signal.SIG_DFL)
 
 
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption("--shard", type=_parse_shard, default=(1, 1), help="run one share of the cases, such as 2/6")
+
+
+def _parse_shard(text: str) -> tuple[int, int]:
+    number, count = map(int, text.split("/"))
+    if not 1 <= number <= count:
+        raise ValueError(text)
+    return number, count
+
+
 def pytest_configure(config: pytest.Config) -> None:
     config.pluginmanager.register(importlib.import_module("support.suppressed_errors"))
 
@@ -75,12 +87,14 @@ def pytest_collection_finish() -> None:
 
 
 @pytest.hookimpl(tryfirst=True)
-def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Assign tests to workers.
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    """Select the tests of the shard by their IDs, and assign them to workers.
 
     With `--dist loadgroup`, disruptive cluster tests run one after another, and the API server tests of one file share
     their fixtures.
     """
+    number, count = config.getoption("shard")
+    items[:] = [item for item in items if zlib.crc32(item.nodeid.encode()) % count == number - 1]
     for item in items:
         if item.get_closest_marker("disruptive"):
             item.add_marker(pytest.mark.xdist_group("disruptive"))

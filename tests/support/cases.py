@@ -20,22 +20,6 @@ def slow_after_first(cases: Iterable[Any]) -> list[Any]:
     return [first, *slow(*others)]
 
 
-def more(*cases: Any) -> list[Any]:
-    """Mark these cases as `more`."""
-    return [pytest.param(*(c if isinstance(c, tuple) else (c,)), marks=pytest.mark.more) for c in cases]
-
-
-def chosen(cases: Iterable[Any], *always: Any) -> list[Any]:
-    """Return all cases, marking as `more` those that are not in `always`."""
-    return [case if case in always else more(case)[0] for case in cases]
-
-
-def keep_first_in_ci(cases: Iterable[Any]) -> list[Any]:
-    """Return all cases, marking as `more` all but the first."""
-    first, *others = cases
-    return [first, *more(*others)]
-
-
 def skip_unless_ci(reason: str) -> NoReturn:
     """Skip a test whose tools are missing. With the variable CI set, fail instead."""
     if os.environ.get("CI"):

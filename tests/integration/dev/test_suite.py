@@ -71,7 +71,7 @@ def test_selected_paths_exist() -> None:
 
 
 def test_ci_runs_every_part() -> None:
-    named = re.findall(r"make test-all PARTS='(.*)'", (REPOSITORY / ".ci/run").read_text())
+    named = re.findall(r"make test-all PARTS='(.*?)'", (REPOSITORY / ".ci/run").read_text())
     assert sorted(" ".join(named).split()) == sorted(LEVELS["all"].parts)
 
 

@@ -193,7 +193,7 @@ def _take_every_state(monkeypatch):
     monkeypatch.setattr(states, "_SECONDS_PER_BATCH", 60)
 
 
-@pytest.mark.parametrize("kind", [DataLoader, pytest.param(StatefulDataLoader, marks=pytest.mark.more)])
+@pytest.mark.parametrize("kind", [DataLoader, StatefulDataLoader])
 @pytest.mark.parametrize(
     ("dataset", "options"),
     [
@@ -258,7 +258,7 @@ def test_slow_state_is_taken_less_often(kind, monkeypatch):
     assert max(resume_repeatedly(lambda: kind(Offset(), num_workers=2), [20, 21, 78])) < 20
 
 
-@pytest.mark.parametrize("method", ["fork", pytest.param("spawn", marks=pytest.mark.more)])
+@pytest.mark.parametrize("method", ["fork", "spawn"])
 def test_recording_does_not_change_the_batches(method):
     torch.manual_seed(0)
     loader, expected = DataLoader(Images(), shuffle=True, **PERSISTENT), []
