@@ -85,7 +85,8 @@ async def test_pod_with_a_moved_tag_is_replaced(harness: OperatorHarness) -> Non
         return not pod or "deletionTimestamp" in pod["metadata"] or first in pod["spec"]["containers"][0]["image"]
 
     await driver.until(is_leaving)
-    assert (await driver.job("moved"))["status"]["image"] == {"name": "trainer:1", "digest": first, "pinned": True}
+    image = (await driver.job("moved"))["status"]["image"]
+    assert image == {"name": "trainer:1", "digest": first, "pinned": True, "local": False}
 
 
 async def test_syncs_do_not_disturb_job(harness: OperatorHarness) -> None:

@@ -25,7 +25,7 @@ GUIDE = (DOCS / "admin" / "monitoring.md").read_text()
 
 def test_alerts_use_existing_metrics_and_labels(render: Render) -> None:
     (group,) = get_one(render(**{"metrics.prometheusRule.enabled": True}), "PrometheusRule")["spec"]["groups"]
-    assert len(group["rules"]) == 8
+    assert len(group["rules"]) == 11
     assert 'disttrain_leader{namespace="disttrain-system"}' in group["rules"][0]["expr"]
     known = {**METRICS, **{JOB_PREFIX + name: labels for name, _, _, labels in JOB_METRICS}}
     for rule in group["rules"]:
