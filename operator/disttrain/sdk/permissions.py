@@ -70,7 +70,11 @@ REQUIRED: Mapping[str, tuple[Permission, ...]] = {
 }
 """The permissions by command. The commands that are not listed need no others."""
 
-CLUSTER_PERMISSIONS = (Permission("list", "nodes"), Permission("list", "storageclasses", "storage.k8s.io"))
+CLUSTER_PERMISSIONS = (
+    Permission("list", "nodes"),
+    Permission("list", "storageclasses", "storage.k8s.io"),
+    Permission("list", "deviceclasses", "resource.k8s.io"),
+)
 """Optional, and not namespaced. They improve the findings of `doctor` and the storage that `run` picks."""
 
 
