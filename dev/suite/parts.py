@@ -217,7 +217,6 @@ _RELEASE_PARTS = {
 
 LEVELS = {
     "quick": Level(_QUICK_PARTS, frozenset(_QUICK_PARTS)),
-    # The tests of the API server mostly wait. All other parts need the CPU.
-    "all": Level(_ALL_PARTS, frozenset({"server", "cluster"})),
+    "all": Level(_ALL_PARTS),
     "release": Level(_RELEASE_PARTS),
 }
