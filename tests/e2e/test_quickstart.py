@@ -41,7 +41,8 @@ def quickstart(cluster: Cluster, tmp_path: Path) -> Reader:
 
 
 def test_readme_job_recovers(cluster: Cluster, tmp_path: Path) -> None:
-    output = create_reader(README, cluster, tmp_path).run("recover")
+    with create_reader(README, cluster, tmp_path).start("recover") as commands:
+        output = commands.wait(timeout=1400)  # The page's own waits allow 25 minutes, and a busy machine needs over 10.
     assert re.search(r"^ddp +Succeeded ", output, re.MULTILINE), output
     recovery = cluster.job("ddp").status["recovery"]
     assert (recovery["count"], recovery["last"]["source"]) == (1, "memory")
