@@ -44,7 +44,7 @@ def test_verify_reports_identical_steps_and_removes_its_job(project: Project) ->
     methods = {"kill-rank": "Memory", "kill-rank-0": "Memory", "kill-all": "Checkpoint"}
     assert dict(rows) == methods, project.output
     (log,) = project.directory.glob("disttrain-runs/verify-*/faults/output.log")
-    assert re.search(r"restored from step \d+, \S+ verified", log.read_text())
+    assert re.search(r"restored from step [1-9]\d*, \S+ verified", log.read_text())
     cluster.until(
         "the jobs and claims are gone",
         lambda: "verify-" not in cluster.kubectl("get", "disttrainjobs,pvc", "-o", "name").stdout,
