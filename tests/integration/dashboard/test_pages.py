@@ -269,7 +269,7 @@ LOST_POD = {"incarnation": 1, "class": "PodLost", "cause": "deleted", "failedAt"
 SCROLL_TO_END = "log => log.scrollHeight - log.scrollTop - log.clientHeight"
 
 
-def test_run_that_replaces_another_says_so(page, run):
+def test_replaced_run_has_a_notice(page, run):
     earlier = HistoryWriter(PurePosixPath(run.path), "earlier")
     earlier.record(Progress(step=5, loss=1.0), 1)
     earlier.drain(10)

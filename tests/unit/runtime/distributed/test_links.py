@@ -14,7 +14,7 @@ from disttrain_runtime.checkpoint.manifest import FileEntry
 from disttrain_runtime.distributed import links as module
 from disttrain_runtime.distributed.linked_group import LinkedGroup
 from disttrain_runtime.errors import PeerGoneError
-from disttrain_runtime.recovery.sync.agreement import Comparison, start_comparison
+from disttrain_runtime.recovery.sync.comparison import Comparison, start_comparison
 from disttrain_runtime.recovery.sync.coordinator import StepCoordinator
 from support.harness.linked_ranks import link_threads, run_ranks
 

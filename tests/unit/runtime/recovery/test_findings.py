@@ -19,7 +19,7 @@ from disttrain_runtime.recovery.damage.loss_scale import LossScale, ScaleTrend
 from disttrain_runtime.recovery.damage.suspects import Vote
 from disttrain_runtime.recovery.restore.find import StateFinder
 from disttrain_runtime.recovery.session import TrainingSession
-from disttrain_runtime.recovery.sync.agreement import Comparison
+from disttrain_runtime.recovery.sync.comparison import Comparison
 from disttrain_runtime.recovery.tracking.records import CheckedState
 
 pytestmark = pytest.mark.torch

@@ -40,7 +40,7 @@ from disttrain_runtime.recovery.repeats.check import RepeatCheck
 from disttrain_runtime.recovery.restore.completeness import CompletenessGuard
 from disttrain_runtime.recovery.snapshots.background import DeferredCheck
 from disttrain_runtime.recovery.status import CallStatus
-from disttrain_runtime.recovery.sync.agreement import start_comparison
+from disttrain_runtime.recovery.sync.comparison import start_comparison
 from disttrain_runtime.recovery.tracking.records import CheckedState
 from disttrain_runtime.serialization.digests import digest_state
 from disttrain_runtime.system.lookups import allow_changes, reuse_lookups

@@ -19,7 +19,7 @@ from disttrain_runtime.recovery.client import SessionClient
 from disttrain_runtime.recovery.damage.suspects import Vote, find_minority, find_nan_origin
 from disttrain_runtime.recovery.damage.trace import GradientTrace
 from disttrain_runtime.recovery.damage.values import ValueCheck
-from disttrain_runtime.recovery.sync.agreement import start_comparison
+from disttrain_runtime.recovery.sync.comparison import start_comparison
 from disttrain_runtime.recovery.tracking.records import CheckedState
 from disttrain_runtime.serialization.digests import compute_checksums, summarize_names
 from disttrain_runtime.serialization.non_finite import ValueClass

@@ -119,7 +119,7 @@ class Assignments:
         self._at_start: dict[str, Member] = {}
         self._latest: dict[str, Member] = {}
         self._before_load: list[tuple[_Owner, list[int]]] = []
-        self._has_news = self._is_divided_anew = self.is_newer_than_load = self.has_written = False
+        self._has_news = self._is_resharded = self.is_newer_than_load = self.has_written = False
         self._lost: list[str] = []
         self._dropped: list[str] = []
 
@@ -194,11 +194,11 @@ class Assignments:
         tables = [{key: tuple(each) for key, each in members.items()} for members in (self._at_start, self._latest)]
         return [*tables, self._has_news and bool(self._latest)]
 
-    def load(self, saved: list[Any] | None, *, is_divided_anew: bool = False) -> None:
+    def load(self, saved: list[Any] | None, *, is_resharded: bool = False) -> None:
         """Take over the result of `capture`, or forget all values. Each rank may now have another share of the data."""
         saved = saved or [{}, {}]
         self._at_start, self._latest = ({key: Member(*each[key]) for key in each} for each in saved[:2])
-        self.is_newer_than_load, self._is_divided_anew = any(saved[2:]), is_divided_anew
+        self.is_newer_than_load, self._is_resharded = any(saved[2:]), is_resharded
         self.has_written, self._dropped = False, []
 
     def _read(self, *, is_recent: bool) -> dict[str, Member]:
@@ -225,7 +225,7 @@ class Assignments:
             live = _encode(_list_members(vars(value)).get(name))
             # The script may have made the same assignment again, and other variables may refer to that value.
             is_equal = live is not None and live.digest == saved.digest
-            if self._is_divided_anew and not is_equal and saved.origin != owner.get_origin(name):
+            if self._is_resharded and not is_equal and saved.origin != owner.get_origin(name):
                 self._dropped.append(key.lstrip("."))
                 del members[key]
                 continue

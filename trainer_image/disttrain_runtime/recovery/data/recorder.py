@@ -422,11 +422,11 @@ class DataRecorder:
         self.batches = batches
         self._loads, self._pass_starts, self._passes, self._values = [], {}, [], {}
         self._states = LoaderStates({})
-        self._assignments.load(_read_assigned(assigned), is_divided_anew=not is_shared)
+        self._assignments.load(_read_assigned(assigned), is_resharded=not is_shared)
 
     def inherit(self, loader: object, record: bytes, checks: RecoveryChecks) -> bool:
         """Put back only the assignments of a record, and return whether that has changed the loader's objects."""
-        self._assignments.load(_read_assigned(record), is_divided_anew=True)
+        self._assignments.load(_read_assigned(record), is_resharded=True)
         self._assignments.restore(loader, is_start=True)
         self._assignments.finish_restore(loader, checks)
         return self._assignments.has_written

@@ -73,7 +73,7 @@ from disttrain_runtime.recovery.snapshots.schedule import (
 )
 from disttrain_runtime.recovery.snapshots.state_file import TRANSFER_BYTES, StateFile
 from disttrain_runtime.recovery.snapshots.writer import ReadDigests, SnapshotWriter, WritePlan
-from disttrain_runtime.recovery.sync.agreement import start_comparison
+from disttrain_runtime.recovery.sync.comparison import start_comparison
 from disttrain_runtime.recovery.tracking.records import CheckedState, PackedRecord, add_checksums
 from disttrain_runtime.serialization.deferred_reads import defer_reads
 from disttrain_runtime.serialization.digests import SMALL_BYTES, hash_contents

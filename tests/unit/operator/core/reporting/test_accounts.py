@@ -31,7 +31,7 @@ TRAINER = Instrumentation(integration="Trainer", recovery=RecoveryMode.MEMORY)
 IDLE = Report(incarnation=0, state=AgentState.IDLE)
 
 
-class Story:
+class SimulatedJob:
     """A Trainer on three nodes, at step 40. Its pods obey the planner, and `lines` records all that a reader sees."""
 
     def __init__(self, **spec: Any) -> None:
@@ -54,8 +54,8 @@ class Story:
     def wait(self, seconds: int = 1) -> None:
         self._seconds += seconds
         claim = Claim(name="claim", access_modes=("ReadWriteMany",))
-        facts = {"claim": claim, "max_hold": timedelta(hours=1), "not_ready_nodes": self.not_ready}
-        decision = run_plan(self.job, *self.pods.values(), now=later(self._seconds), **facts)
+        observed = {"claim": claim, "max_hold": timedelta(hours=1), "not_ready_nodes": self.not_ready}
+        decision = run_plan(self.job, *self.pods.values(), now=later(self._seconds), **observed)
         self.lines += (f"{event.reason}: {event.message}" for event in decision.events)
         if decision.status.state != self.status.state:
             running = find(decision.status.conditions, ConditionType.RUNNING)
@@ -125,45 +125,45 @@ MEMORY = Restore(step=35, source="memory")
 VOLUME = Restore(step=10, source="volume", digest="sha256:ab")
 
 
-def kill_rank(job: Story) -> None:
+def kill_rank(job: SimulatedJob) -> None:
     job.crash("killed by SIGKILL", FailureClass.SIGNAL)
 
 
-def delete_pod(job: Story) -> None:
+def delete_pod(job: SimulatedJob) -> None:
     del job.pods[1]
 
 
-def lose_node(job: Story) -> None:
+def lose_node(job: SimulatedJob) -> None:
     job.not_ready = frozenset({"node-1"})
     job.change(1, agent=replace(job.pods[1].agent, connected=False, silent_seconds=60))
     job.report(0, 2, waiting=True)
 
 
-def drain_node(job: Story) -> None:
+def drain_node(job: SimulatedJob) -> None:
     job.report(state=AgentState.STOPPED, terminating=True, progress=Progress(step=42))
     reason = "pod mnist-1 was terminated by the cluster: EvictionByEvictionAPI"
     job.change(1, deleting=True, disrupted=reason, exit=ContainerExit(exit_code=143))
 
 
-def hang(job: Story) -> None:
+def hang(job: SimulatedJob) -> None:
     stall = Stall(step=42, phase=Phase.FORWARD, seconds=130, severity=Severity.HUNG, observed=True)
     job.report(0, 2, stall=replace(stall, rank=0, in_collective=True, collective="all_reduce"))
     job.report(1, stall=replace(stall, rank=1, is_absent=True, location="train.py:30"))
 
 
-def cut_link(job: Story) -> None:
+def cut_link(job: SimulatedJob) -> None:
     for index, peer in ((0, 1), (1, 0), (2, 1)):
         probes = (FailedProbe(address=job.pods[peer].ip, failures=3),)
         pause = Stall(step=42, phase=Phase.FORWARD, seconds=20, rank=index, observed=True, in_collective=True)
         job.report(index, pause=pause, pause_diagnostics=PauseDiagnostics(seconds=20, failed_probes=probes))
 
 
-def freeze_mount(job: Story) -> None:
+def freeze_mount(job: SimulatedJob) -> None:
     job.report(1, is_volume_hanging=True)
 
 
-def twice(fault: Callable[[Story], None]) -> Callable[[Story], None]:
-    def inject(job: Story) -> None:
+def twice(fault: Callable[[SimulatedJob], None]) -> Callable[[SimulatedJob], None]:
+    def inject(job: SimulatedJob) -> None:
         fault(job)
         job.start(MEMORY)
         job.report(progress=Progress(step=38))
@@ -173,12 +173,12 @@ def twice(fault: Callable[[Story], None]) -> Callable[[Story], None]:
     return inject
 
 
-def find_damage(kind: FailureClass, message: str) -> Callable[[Story], None]:
+def find_damage(kind: FailureClass, message: str) -> Callable[[SimulatedJob], None]:
     finding = Finding(failure_class=kind, step=42, verified_step=40, ranks=(1,), message=message, is_waiting=True)
     return lambda job: job.report(finding=finding)
 
 
-def throttle_node(job: Story) -> None:
+def throttle_node(job: SimulatedJob) -> None:
     job.report(progress=Progress(step=42, straggler=Straggler(rank=1, factor=3.0, is_persistent=True)))
 
 
@@ -203,7 +203,7 @@ FAULTS = {
 @pytest.mark.parametrize("name", FAULTS)
 def test_account_of_a_fault(name: str) -> None:
     inject, recoveries = FAULTS[name]
-    inject(job := Story())
+    inject(job := SimulatedJob())
     job.start(MEMORY)
     state = job.status.state
     account = job.finish()
@@ -213,13 +213,13 @@ def test_account_of_a_fault(name: str) -> None:
 
 
 def test_loss_of_all_pods_is_named() -> None:
-    (job := Story()).pods.clear()
+    (job := SimulatedJob()).pods.clear()
     job.start(VOLUME)
     assert "PodLost: pod mnist-0 was deleted; all 3 pods are lost" in job.finish()
 
 
 def test_pods_that_are_lost_one_after_the_other_are_counted() -> None:
-    delete_pod(job := Story())
+    delete_pod(job := SimulatedJob())
     job.wait()
     job.pods.clear()
     job.start(VOLUME)
@@ -227,7 +227,7 @@ def test_pods_that_are_lost_one_after_the_other_are_counted() -> None:
 
 
 def test_account_of_an_update() -> None:
-    job = Story()
+    job = SimulatedJob()
     job.job = replace(job.job, code=CodeSpec(digest="second"))
     job.start(Restore(step=40, source="memory"))
     state = job.status.state
@@ -239,7 +239,7 @@ def test_account_of_an_update() -> None:
 
 
 def test_account_of_a_suspension() -> None:
-    (job := Story()).suspend(True)
+    (job := SimulatedJob()).suspend(True)
     job.report(checkpoint=make_checkpoint(40))
     job.wait(), job.wait(), job.wait()
     job.suspend(False)
@@ -249,7 +249,7 @@ def test_account_of_a_suspension() -> None:
 
 
 def test_failure_has_one_figure_through_a_hold_and_a_suspension() -> None:
-    job = Story(hold=timedelta(minutes=15))
+    job = SimulatedJob(hold=timedelta(minutes=15))
     job.crash("ModuleNotFoundError: No module named 'tabulate'", FailureClass.UNUSABLE_IMAGE)
     job.wait(), job.wait()
     job.suspend(True)
@@ -261,7 +261,7 @@ def test_failure_has_one_figure_through_a_hold_and_a_suspension() -> None:
 
 
 def test_job_that_starts_over_late_counts_all_discarded_steps() -> None:
-    (job := Story()).crash("killed by SIGKILL", FailureClass.SIGNAL, step=45)
+    (job := SimulatedJob()).crash("killed by SIGKILL", FailureClass.SIGNAL, step=45)
     job.start(MEMORY)
     job.report(progress=Progress(step=90))
     job.wait()
