@@ -41,7 +41,9 @@ def make_run_name(
     """
     # These fields can be edited while the job runs, so the pods of one group may disagree on them.
     run = replace(config.run, hang_timeout_seconds=None, snapshot_every_steps=None, elastic=False)
-    text = f"{config.identity.job_uid}/{NOISE_SCHEME}/{json.dumps(asdict(run), sort_keys=True)}"
+    # The job's UID already stands for its inputs, and its outputs can be edited and do not affect a step.
+    settings = {name: value for name, value in asdict(run).items() if name not in ("inputs", "outputs")}
+    text = f"{config.identity.job_uid}/{NOISE_SCHEME}/{json.dumps(settings, sort_keys=True)}"
     name = blake2b(text.encode(), digest_size=12).hexdigest()
     name = f"{name}{_OPENING_SEPARATOR}{opening if processors is None else processors}"
     return name if layout is None else f"{name}/{json.dumps(layout, sort_keys=True)}"

@@ -12,6 +12,7 @@ pytest.importorskip("opacus")
 
 import torch
 
+from disttrain_contract.artifacts import Artifact
 from disttrain_runtime.config import WorkerConfig, from_command_line
 from disttrain_runtime.distributed.group import Group, SoloGroup
 from disttrain_runtime.distributed.rendezvous import single_rank_group
@@ -95,6 +96,7 @@ def test_other_kernels_on_a_cpu_are_a_new_run(monkeypatch: pytest.MonkeyPatch) -
 def test_run_name_ignores_editable_fields(config: WorkerConfig) -> None:
     """A recreated pod has the edited values and the others do not, but all must draw the same samples."""
     edited = replace(config, run=replace(config.run, hang_timeout_seconds=60.0, snapshot_every_steps=3, elastic=True))
+    edited = replace(edited, run=replace(edited.run, outputs=(Artifact(name="model", uri="s3://bucket/model"),)))
     reseeded = replace(config, run=replace(config.run, seed=9))
     assert make_run_name(config, "cpu", 0) == make_run_name(edited, "cpu", 0) != make_run_name(reseeded, "cpu", 0)
 
