@@ -200,8 +200,8 @@ class Applier:
 
     async def _create_pod(self, job: Job, request: CreatePod, now: datetime) -> None:
         index = request.index
-        if index == names.UPLOAD_INDEX:  # It runs alone, and after the job has returned its quota.
-            request = replace(request, gang=None, placement=None)
+        if index == names.UPLOAD_INDEX:  # It runs alone.
+            request = replace(request, gang=None)
         try:
             body = pod.build_pod(job, index, request.incarnation, self.get_endpoint(), request.avoid)
             if (digest := images.get_pinned_digest(job)) is not None:

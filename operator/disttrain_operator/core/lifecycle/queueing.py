@@ -145,6 +145,8 @@ def apply_admission(observed: ObservedJob, decision: Plan, now: datetime) -> Pla
     condition = find(status.conditions, ConditionType.ADMITTED)
     if queue is None or queue.request is None or admitted is None or condition is None or condition.status != "True":
         return decision
+    if status.outputs:  # The upload pod has no quota, so Kueue would never lift its scheduling gate.
+        return decision
     message = f"{condition.message.partition(_ADMISSION_PREFIX)[0]}{_ADMISSION_PREFIX}{admitted.cluster_queue}"
     if admitted.granted < queue.request.count:
         detail = queue.error or next((w.pending_message for w in queue.workloads if w.pending_message), None)

@@ -21,6 +21,7 @@ from disttrain_operator.core.model import ObservedJob, OutputState, Pod, Status
 from disttrain_operator.core.reporting.status import set_job_condition
 from disttrain_operator.core.workers import progress
 from disttrain_operator.core.workers.members import all_member_pods
+from disttrain_operator.core.workload import Placement
 
 RETRY = timedelta(seconds=30)
 """How long an upload pod that has failed stays, so that its log can be read and a crash loop is slow."""
@@ -113,11 +114,18 @@ def _keep_pod_running(observed: ObservedJob, pod: Pod | None, *, is_current: boo
     if pod is None:
         # That node has the image, and a volume that only one node can mount.
         node = next((member.node for member in all_member_pods(observed) if member.node), None)
-        yield CreatePod(names.UPLOAD_INDEX, observed.job.status.incarnation, preferred=node)
+        yield CreatePod(names.UPLOAD_INDEX, observed.job.status.incarnation, preferred=node, placement=_place(observed))
     elif pod.lost is not None or (pod.node in observed.not_ready_nodes and not _is_connected(pod)):
         yield DeletePod(pod.name, pod.uid, force=True)
     elif not pod.deleting and (not is_current or (pod.is_dead and pod.exited_seconds >= RETRY.total_seconds())):
         yield DeletePod(pod.name, pod.uid)
+
+
+def _place(observed: ObservedJob) -> Placement | None:
+    """Let the pod run where Kueue has let the workers run. It has no quota, so it gets nothing else from Kueue."""
+    workloads = observed.queue.workloads if observed.queue is not None else ()
+    tolerations = next((w.placement.tolerations for w in workloads if w.placement is not None), ())
+    return Placement(tolerations=tolerations) if tolerations else None
 
 
 def _is_connected(pod: Pod) -> bool:

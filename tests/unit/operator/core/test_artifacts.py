@@ -18,7 +18,7 @@ from disttrain_operator.core.conditions import ConditionType, WarningType
 from disttrain_operator.core.lifecycle.queueing import list_changes
 from disttrain_operator.core.model import CleanPodPolicy, ObservedJob, OutputState
 from disttrain_operator.core.warnings import set_warning
-from disttrain_operator.core.workload import FinishWorkload, QueueState, Request, Workload
+from disttrain_operator.core.workload import FinishWorkload, Placement, QueueState, Request, Workload
 from disttrain_operator.manifests.pod import AgentEndpoint, build_pod
 from disttrain_operator.manifests.status import from_wire, to_wire
 from support.raw_objects import make_parsed_job
@@ -172,3 +172,16 @@ def test_upload_returns_the_quota_and_needs_none(uploading):
     assert list_changes(observed) == (FinishWorkload(workload, "Succeeded"),)
     returned = QueueState(workloads=(replace(workload, finished="Succeeded"),), request=request)
     assert plan(uploading, kueue=returned).actions == (CreatePod(UPLOAD_INDEX, 1),)
+
+
+@pytest.mark.parametrize("finished", [None, "Succeeded"])
+def test_upload_pod_gets_only_the_tolerations_of_its_flavor(uploading, finished):
+    """Every node that can mount the volume may have the flavor's taint. Nobody would lift a scheduling gate."""
+    request, tolerations = Request(queue="team", count=2), ({"key": "reserved", "operator": "Exists"},)
+    placement = Placement(node_selector={"pool": "gpu"}, tolerations=tolerations, has_topology=True)
+    workload = Workload(
+        name="mnist", request=request, has_quota=True, is_admitted=True, granted=2, placement=placement,
+        finished=finished,
+    )  # fmt: skip
+    (action,) = plan(uploading, kueue=QueueState(workloads=(workload,), request=request)).actions
+    assert action.placement == Placement(tolerations=tolerations)
