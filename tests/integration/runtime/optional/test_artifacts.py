@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import hashlib
 import json
 import random
 import shutil
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import nullcontext
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -16,6 +18,7 @@ from disttrain_contract.artifacts import Artifact
 from disttrain_contract.env import CheckpointConfig, RunConfig, WorkerEnv
 from disttrain_runtime.agent.preparation.errors import InputError, OutputError
 from disttrain_runtime.agent.preparation.job import prepare_job
+from disttrain_runtime.checkpoint.remote.listing import StoredFile
 from disttrain_runtime.checkpoint.remote.store import StoreError
 from disttrain_runtime.optional.artifacts import download, outputs, upload
 from disttrain_runtime.optional.artifacts.files import Listing, RemoteFile, TransferError
@@ -204,6 +207,35 @@ def test_failed_upload_is_repeated_until_it_is_stored(claim, monkeypatch):
     assert claim.get("out") == expected
     assert ["denies access" in each.activity for each in claim.activities if each.is_blocked] == [True]
     assert claim.bucket.counts["received"] < 1.1 * len(LARGE)
+
+
+@pytest.mark.parametrize("is_remote_only", [False, True])
+@pytest.mark.parametrize("path", ["out", "latest"])
+def test_links_to_other_files_of_the_job_and_to_inputs_are_followed(claim, monkeypatch, is_remote_only, path):
+    monkeypatch.setattr(outputs, "is_local_run", lambda: True)  # An error is then raised, and not waited out.
+    claim.put("data", {"vocab.txt": b"words"})
+    run = {"inputs": (DATA,), "outputs": (replace(OUT, path=path),), "is_remote_only": is_remote_only}
+    claim.prepare(**run)
+    worker, variables = claim.describe_pod("a", "upload", **run)
+    files = {"out/config.json": b"{}", "saves/9/model.bin": b"weights", "saves/8/model.bin": b"old"}
+    links = {"latest": "out", "out/model.bin": "../saves/best/model.bin", "saves/best": "9", "out/cycle": "cycle/x"}
+    links["out/vocab.txt"] = f"{variables[env.INPUTS_DIR]}/data/vocab.txt"
+    if is_remote_only:
+        claim.put("job/stored", files)
+        stored = {
+            n: StoredFile(key=f"stored/{n}", size=len(d), sha256=hashlib.sha256(d).hexdigest())
+            for n, d in files.items()
+        }
+        stored |= {name: StoredFile(link=link) for name, link in links.items()}
+        monkeypatch.setattr(outputs, "list_job_files", lambda store: stored)
+    else:
+        for name, data in files.items():
+            (claim.folder / "claim/a" / name).parent.mkdir(parents=True, exist_ok=True)
+            (claim.folder / "claim/a" / name).write_bytes(data)
+        for name, link in links.items():
+            (claim.folder / "claim/a" / name).symlink_to(link)
+    outputs.upload_outputs(worker, variables, claim.activities.append)
+    assert claim.get("out") == {"config.json": b"{}", "model.bin": b"weights", "vocab.txt": b"words"}
 
 
 @pytest.mark.parametrize(

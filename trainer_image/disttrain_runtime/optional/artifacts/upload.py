@@ -129,11 +129,13 @@ def _hash(chunks: Iterable[bytes | bytearray]) -> bytes:
 
 def _list_model(checkpoint: Path) -> dict[str, ExportedFile]:
     try:
-        files = list_task_files(StoredCheckpoint.open(checkpoint), with_base=False)[0]
+        files, warnings = list_task_files(StoredCheckpoint.open(checkpoint), with_base=False)
     except ValueError as error:
         raise TransferError(f"checkpoint {checkpoint} is damaged: {error}") from None
     if not files:
         raise TransferError(f"checkpoint {checkpoint} has no module called model. Name a folder with path instead")
+    for warning in warnings:
+        print(warning, flush=True)
     return files
 
 
