@@ -6,7 +6,7 @@ TONES = {"good": "green", "bad": "yellow", "": ""}
 STATES = {
     "Succeeded": "green", "Running": "cyan", "Failed": "red", "Restarting": "yellow", "Suspended": "magenta",
     "Suspending": "magenta", "Pending": "dim", "Starting": "dim", "Deleting": "dim", "Preparing": "dim",
-    "Queued": "dim",
+    "Queued": "dim", "Uploading": "cyan",
 }  # fmt: skip
 RANKS = (
     "cyan",

@@ -76,7 +76,7 @@ export function toNotice(error, reason = "", level = "error") {
 }
 
 const TONES = {
-  active: ["Running"],
+  active: ["Running", "Uploading"],
   good: ["Succeeded", "Completed"],
   neutral: [
     "Pending", "Queued", "Starting", "Preparing", "Suspending", "Suspended", "Deleting", "ContainerCreating", "Gone",
