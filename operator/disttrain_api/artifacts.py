@@ -80,13 +80,18 @@ class Output(_Artifact):
                 "path must name a folder inside the job's directory, relative to it. For $(DISTTRAIN_JOB_DIR)/model, "
                 "write model.",
             ),
+            Rule(
+                "!self.storageUri.startsWith('file:')",
+                "storageUri must name a bucket, because a file:// path could be on the disk of a pod and be lost with "
+                "it. For a volume, let the program save there.",
+            ),
         )
     )
     name: DnsLabel = Field(description="Name of the output in the status and in messages.")
     storage_uri: str = Field(
         max_length=1024,
         pattern=URL_PATTERN,
-        description="The prefix that receives the files (s3, gs, az, abfs or file), such as s3://BUCKET/PREFIX.",
+        description="The prefix that receives the files (s3, gs, az or abfs), such as s3://BUCKET/PREFIX.",
     )
     path: Annotated[str, Field(min_length=1, max_length=256)] | None = Field(
         None,

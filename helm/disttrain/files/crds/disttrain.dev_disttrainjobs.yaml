@@ -622,6 +622,9 @@ spec:
                   - message: path must name a folder inside the job's directory, relative to it. For $(DISTTRAIN_JOB_DIR)/model,
                       write model.
                     rule: '!has(self.path) || !self.path.matches(''^/|//|[$][(]|(^|/)[.][.]?(/|$)'')'
+                  - message: storageUri must name a bucket, because a file:// path could be on the disk of a pod and be lost
+                      with it. For a volume, let the program save there.
+                    rule: '!self.storageUri.startsWith(''file:'')'
                   properties:
                     secretRef:
                       description: A Secret whose keys are named like the variables of the client, such as HF_TOKEN, AWS_ACCESS_KEY_ID
@@ -657,7 +660,7 @@ spec:
                       pattern: ^[a-z0-9]([-a-z0-9]*[a-z0-9])?$
                       type: string
                     storageUri:
-                      description: The prefix that receives the files (s3, gs, az, abfs or file), such as s3://BUCKET/PREFIX.
+                      description: The prefix that receives the files (s3, gs, az or abfs), such as s3://BUCKET/PREFIX.
                       maxLength: 1024
                       pattern: ^(s3|gs|az|abfs|file)://[A-Za-z0-9._/@=+-]+$
                       type: string

@@ -41,6 +41,7 @@ WORKERS = done(0), done(1)
         ({"inputs": [INPUT | {"storageUri": "s3://key:secret@bucket"}]}, ""),
         ({"inputs": [INPUT | {"storageUri": "team/model"}]}, ""),
         ({"outputs": [OUTPUT, OUTPUT | {"name": "logs", "storageUri": f"{URI}/logs"}]}, "or below it"),
+        ({"outputs": [OUTPUT | {"storageUri": "file:///tmp/model"}]}, "must name a bucket"),
         ({"outputs": [OUTPUT | {"path": "../other-job"}]}, "inside the job's directory"),
         ({"outputs": [OUTPUT | {"path": "$(DISTTRAIN_JOB_DIR)/out"}]}, "inside the job's directory"),
         ({"outputs": [{"name": "model", "storageUri": URI}]}, "exactly one of path"),
