@@ -577,6 +577,15 @@ DATABASE_HABITS = {
     "late table": ("drop table if exists t", "create table if not exists t('a\"b');insert into t values ({0})"),
     "last rows": (f"{CREATE}; delete from t", "insert into t values ({0}, {0}, 0);delete from t where a < {0} - 2"),
     "long text": (f"{CREATE}; replace into t values (1, '', 0)", f"update t set a = a || '{'x' * 100}{{0}}'"),
+    "unique name": (
+        "create table if not exists t(b unique, a); replace into t values (1, 0)",
+        "update t set a = a + 1",
+    ),
+    "tuned": (f"pragma temp_store = memory; {CREATE}; replace into t values (1, 0, 0)", "update t set a = a + {0}"),
+    "dropped counter": (
+        f"drop table if exists t; {CREATE}; insert into t values (1, 0, random())",
+        "update t set a = a + 1, b = 0",
+    ),
 }
 
 
@@ -615,9 +624,9 @@ class DatabaseScript:
         assert read_rows(job.out) == read_rows(job.folder) and not job.seen.certain
 
 
-def read_rows(folder):
-    with closing(sqlite3.connect(folder / "losses #1.db")) as database:
-        return sorted(database.execute("select * from t"))
+def read_rows(folder, condition="true"):
+    with closing(sqlite3.Connection(folder / "losses #1.db")) as database:
+        return sorted(database.execute(f"select * from t where {condition}"), key=repr)
 
 
 @pytest.mark.parametrize(
@@ -652,6 +661,131 @@ def test_rows_of_other_programs_stay(job):
         other.executescript("update t set a = 2 where key = 'other'; delete from t where key = 'taken'")
     assert not job.run(script.save, 3, 6, script.set_up) and not job.seen.certain
     assert [a for _, a, _ in read_rows(job.out)] == ["start", "start", 2, 6]
+
+
+def write_as_other_program(out, statements):
+    with closing(sqlite3.Connection(out / "losses #1.db")) as other:  # Only `connect` counts as the script's access.
+        other.executescript(statements)
+
+
+QUEUE = "create table if not exists t(owner, a)"
+TAKE = "delete from t where a = 'first'"
+OWN_ROW = "replace into t (rowid, owner, a) values (9, 'own', 0)"
+COUNT = "update t set a = a + 1 where owner = 'own'"
+ADD = "insert into t values ('own', {0})"
+CLEAR = "delete from t where owner = 'own'"
+REUSE = "insert into t values ('other', 'new')"
+SHARED_HABITS = {  # The set-up, a step, what another program does after the repeated set-up, and the report.
+    "read": ("select * from t", "select * from t", TAKE, "possible"),
+    "other table": ("create table if not exists log(a); delete from log", "insert into log values (1)", TAKE, ""),
+    "deleted row": (OWN_ROW, COUNT, TAKE, "possible"),
+    "deleted by both": (CLEAR, ADD, TAKE, "possible"),
+    "reused rowid": (CLEAR, ADD, REUSE, "certain"),
+    "dropped table": (f"drop table t; {QUEUE}", ADD, REUSE, "certain"),
+    "claimed row": (OWN_ROW, COUNT, "update t set owner = 'other' where rowid = 9", "certain"),
+    "unique name": (
+        f"create unique index if not exists i on t(a); {CLEAR}",
+        ADD,
+        "insert into t (rowid, owner, a) values (99, 'other', 2)",
+        "certain",
+    ),
+}
+
+
+@pytest.mark.parametrize(("habit", "mode"), [*zip(SHARED_HABITS, itertools.cycle(["delete", "wal"]))])
+def test_recovery_leaves_the_work_of_another_writer(job, habit, mode):
+    set_up, step, meanwhile, report = SHARED_HABITS[habit]
+    script = DatabaseScript(set_up, step, mode=mode)
+    write_as_other_program(job.out, f"{QUEUE}; insert into t values ('other', 'first'), ('other', 'second')")
+    assert not job.run(script.save, 0, 4, script.set_up)
+    write_as_other_program(job.out, "update t set a = 'changed' where a = 'second'")
+
+    def program():
+        script.set_up(job.out)
+        write_as_other_program(job.out, meanwhile)
+        before = read_rows(job.out, "owner = 'other'")
+        job.train(script.save, 3, 3)
+        assert read_rows(job.out, "owner = 'other'") == before
+
+    assert not job.start(program)
+    assert (bool(job.seen.certain), bool(job.seen.possible)) == (report == "certain", report == "possible")
+    if habit.startswith("deleted"):
+        assert [a for _, a in read_rows(job.out, "owner = 'own'")] in ([3], [1, 2, 3])
+
+
+@pytest.mark.parametrize(
+    "step", ["select * from t", "create table if not exists log(a); insert into log values (1)", ADD]
+)
+def test_state_has_no_rows_of_another_writer(job, step):
+    script = DatabaseScript(QUEUE, step)
+
+    def save(out, step):
+        script.save(out, step)
+        write_as_other_program(out, "insert into t values ('other', 'confidential')")
+
+    assert not job.run(save, 0, 6, script.set_up)
+    assert not any("confidential" in state for state in job.seen.states.values())
+    assert not job.run(save, 6, 6, script.set_up) and not job.seen.certain
+    assert step != ADD or "losses #1.db" in job.seen.possible[0]
+
+
+def test_uncommitted_row_whose_rowid_was_reused_is_named(job):
+    script = DatabaseScript(QUEUE, ADD, commit_every=6)
+    assert not job.run(script.save, 0, 4, script.set_up)
+    write_as_other_program(job.out, REUSE)
+    assert not job.run(script.save, 3, 3, script.set_up)
+    assert read_rows(job.out) == [("other", "new")] and "losses #1.db" in job.seen.certain[0]
+
+
+def test_old_view_of_a_reading_transaction_is_not_put_back(job):
+    script = DatabaseScript(
+        f"{QUEUE}; {OWN_ROW}; commit; begin; select count(*) from t", "", mode="wal", commit_every=9
+    )
+    write_as_other_program(job.out, f"{QUEUE}; insert into t values ('other', 'first')")
+    assert not job.run(do_nothing, 0, 4, lambda out: [script.set_up(out), write_as_other_program(out, TAKE)])
+    assert not job.run(do_nothing, 3, 3, DatabaseScript(QUEUE, "", mode="wal").set_up)
+    assert read_rows(job.out) == [("own", 0)]
+
+
+@pytest.mark.parametrize("style", ["authorizer", "connection for each step", "subclass", "no autocommit"])
+def test_private_database_is_restored_with_any_connection(job, style):
+    class Custom(sqlite3.Connection):
+        pass
+
+    def connect(out):
+        options = {"subclass": {"factory": Custom}, "no autocommit": {"autocommit": False}}.get(style, {})
+        database = sqlite3.connect(out / "losses #1.db", **options)
+        assert isinstance(database, Custom) == (style == "subclass")
+        if style == "authorizer":
+            database.set_authorizer(lambda action, *_: sqlite3.SQLITE_DENY * (action == sqlite3.SQLITE_ATTACH))
+            with pytest.raises(sqlite3.DatabaseError, match="not authorized"):
+                database.execute("attach ':memory:' as other")
+        return database
+
+    def execute(out, statements):
+        time.sleep(0.02)
+        held[:] = held if held and style != "connection for each step" else [connect(out)]
+        with held[0] as database:
+            database.executescript(statements)
+
+    held = []
+    for start, stop in ((0, 4), (3, 7), (6, 8)):
+        assert not job.run(
+            lambda out, _: execute(out, COUNT), start, stop, partial(execute, statements=f"{QUEUE}; {OWN_ROW}")
+        )
+    assert read_rows(job.out) == [("own", 8)] and job.seen.certain == job.seen.possible == []
+
+
+def test_another_rank_is_no_other_program(job):
+    script = DatabaseScript("create table if not exists starts(a); insert into starts values (1)", COUNT)
+
+    def set_up_rank_one():
+        os.environ["RANK"] = "1"
+        DatabaseScript(f"{QUEUE}; {OWN_ROW}", "").set_up(job.out)
+
+    for start, stop in ((0, 4), (3, 6)):
+        assert not job.start(set_up_rank_one) and not job.run(script.save, start, stop, script.set_up)
+    assert read_rows(job.out) == [("own", 6)] and job.seen.certain == job.seen.possible == []
 
 
 def test_later_call_gets_its_own_rows(job):

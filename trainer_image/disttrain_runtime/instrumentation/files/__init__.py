@@ -5,7 +5,7 @@ A recovery restores the state of training, and leaves the files as they are, bec
 
 - A save that a failure has torn is set aside: `recorder`, `journal` and `repair`.
 - A repeated set-up does not cost training its output: `cleared`, `rewind`, `set_up_files`, `databases`, `tables`,
-  `probes`, `refusals` and `folders`.
+  `connections`, `probes`, `refusals` and `folders`.
 - A repeated step may repeat its operations, and logs keep their rows: `history`, `logs` and `lost_rows`.
 
 `watcher` applies the last two to each training call.

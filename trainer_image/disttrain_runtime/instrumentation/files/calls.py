@@ -210,8 +210,11 @@ def _open_natively(original: Handler, /, *args: Any, **kwargs: Any) -> Any:
             report_write(path, is_in_place=True)
         else:
             lookups.note_write(path, "updated")
-            WATCHER.cleared.note_native_file(path, is_database=getattr(original, "__name__", "") == "connect")
+            is_database = getattr(original, "__name__", "") == "connect"
+            WATCHER.cleared.note_native_file(path, is_database=is_database)
             WATCHER.prepare_update(path, Change.WRITTEN)
+            if is_database and (connections := WATCHER.cleared.get_connections(path)):
+                return connections.connect(original, args, kwargs)
     return original(*args, **kwargs)
 
 

@@ -34,6 +34,7 @@ from disttrain_contract import env, paths
 from disttrain_runtime.checkpoint.locks import file_lock
 from disttrain_runtime.instrumentation import records
 from disttrain_runtime.instrumentation.files import backups, databases, journal, rewind, set_up_files
+from disttrain_runtime.instrumentation.files.connections import Connections
 from disttrain_runtime.instrumentation.files.history import Change, FileHistory, Position
 from disttrain_runtime.instrumentation.files.logs import TABLES, OpenLogs
 from disttrain_runtime.instrumentation.files.lost_rows import Mark, read_mark
@@ -145,17 +146,22 @@ class ClearedFiles:
                     is_from_training = self.is_result(path) or self.is_from_training(f"{path}-wal")
                     self._databases.keep_summary(path, is_from_training=is_from_training)
 
+    @guarded(Feature.OUTPUT_FOLDERS)
+    def get_connections(self, path: str) -> Connections | None:
+        """Return what follows the script's connections to a database, if a set-up has opened it."""
+        return self._databases.connections.get(path)
+
     def _find_changed_databases(self) -> list[str]:
         """Return the databases that have been written since the latest set-up began."""
         return [path for path in self._databases.paths if any(self._is_modified(path + x) for x in _DATABASE_SUFFIXES)]
 
     @guarded(Feature.OUTPUT_FOLDERS)
     def capture_databases(self) -> databases.SavedDatabases:
-        """Return the record of the databases for a state. One that the script only reads is left out."""
+        """Return the record of the databases for a state. One that the job only reads is left out."""
         if not self._databases.paths or is_volume_hanging():
             return {}
         self._changed_databases.update(self._find_changed_databases())
-        return databases.capture(filter(self._changed_databases.__contains__, self._databases.paths))
+        return self._databases.capture(filter(self._changed_databases.__contains__, self._databases.paths))
 
     def note_read_name(self, file: object) -> None:
         """Note the name of a file that any code of the set-up reads. This is cheap enough for a scan of a dataset."""
@@ -269,6 +275,8 @@ class ClearedFiles:
         """Find the files that the set-up has changed in a way that can be neither seen nor undone."""
         if is_volume_hanging():
             return
+        for connections in self._databases.connections.values():
+            connections.forget_version()  # The set-up of another rank may have created a table.
         for path in () if self.is_repeated else self._find_changed_databases():
             self._databases.record_initial_values(path)
         held = _list_written_descriptors() - {*self._logs.list_streams().values()}
@@ -377,9 +385,11 @@ class ClearedFiles:
         self._changed_databases.update(saved)
         with suppress(OSError), lock_archive():
             for path in self._databases.paths:
-                is_back = self._databases.put_back(path, saved.get(path), is_removed=path in self.lost)
-                self.lost = [each for each in self.lost if each != path] + [path] * (not is_back)
-                if self._databases.is_summarized(path) and None not in saved.get(path, {"": None}).values():
+                outcome = self._databases.put_back(path, saved.get(path), is_removed=path in self.lost)
+                self.lost = [each for each in self.lost if each != path] + [path] * (outcome is databases.Outcome.LOST)
+                if outcome is databases.Outcome.UNCHECKED:
+                    self._native.add(path)
+                elif self._databases.is_summarized(path) and None not in saved.get(path, {"": None}).values():
                     self._native -= {path + suffix for suffix in (*_DATABASE_SUFFIXES, "-shm")}
 
     def _seek_ends(self) -> None:

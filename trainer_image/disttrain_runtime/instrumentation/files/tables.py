@@ -5,9 +5,9 @@ from __future__ import annotations
 import gc
 import os
 import sys
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from contextlib import closing, contextmanager, suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
@@ -15,6 +15,9 @@ import xxhash
 
 MAX_VALUES = 50_000
 """How many values of a table are read. Further rows are only counted."""
+_MAX_LENGTH = 256
+CUT_VALUE = f"case when length({{0}}) > {_MAX_LENGTH} then substr({{0}}, 1, {_MAX_LENGTH}) else {{0}} end"
+"""The expression for as much of a value as is compared."""
 _LOCK_SECONDS = 1.0
 
 Row = list[Any]
@@ -43,7 +46,12 @@ class Table:
 
     def index_rows(self) -> dict[str, Row]:
         """Return the rows by a digest of their key and of the table's name."""
-        return {_digest(self.name, row[: len(self.keys)]): row for row in self.rows}
+        return {digest_key(self.name, row[: len(self.keys)]): row for row in self.rows}
+
+    def cut_values(self) -> Table:
+        """Return the table as `read_table` reads it without `is_whole`."""
+        size = len(self.keys)
+        return replace(self, rows=[[*row[:size], *map(_cut_value, row[size:])] for row in self.rows])
 
     def fits(self, row: Row) -> bool:
         """Return whether a row has as many values as those of this table."""
@@ -55,6 +63,27 @@ class Table:
         return {_digest(key, column, value): value for column, value in pairs}
 
 
+def _cut_value(value: Any) -> Any:
+    if isinstance(value, list):
+        return [value[0][: 2 * _MAX_LENGTH]]
+    return value[:_MAX_LENGTH] if isinstance(value, str) else value
+
+
+def digest_key(name: str, key: Row) -> str:
+    """Return the key of a row in `Table.index_rows`."""
+    return _digest(name, key)
+
+
+def digest_row(name: str, row: Row) -> str:
+    """Return a digest of a whole row. A trigger may see a whole number in a column of reals as an integer."""
+    return _digest(name, [int(value) if type(value) is float and value.is_integer() else value for value in row])
+
+
+def encode_row(values: Iterable[Any]) -> Row:
+    """Return the values from a query as a `Row`."""
+    return [[value.hex()] if type(value) is bytes else value for value in values]
+
+
 def _digest(*parts: object) -> str:
     return xxhash.xxh3_64_hexdigest(ascii(parts).encode())
 
@@ -63,7 +92,10 @@ def _digest(*parts: object) -> str:
 def open_database(path: str) -> Iterator[Any]:
     """Yield a cursor. It belongs to the script's connection if that has a transaction, which no other one can see."""
     sqlite = sys.modules["sqlite3"]
-    for connection in gc.get_referrers(sqlite.Connection, *sqlite.Connection.__subclasses__()):
+    classes = [sqlite.Connection]
+    for cls in classes:
+        classes += cls.__subclasses__()
+    for connection in gc.get_referrers(*classes):
         with suppress(sqlite.Error):  # It is closed, or belongs to another thread.
             if issubclass(type(connection), sqlite.Connection) and connection.in_transaction:
                 cursor = sqlite.Cursor(connection)
@@ -92,15 +124,42 @@ def open_committed(path: str) -> Iterator[Any]:
         yield connection.cursor()
 
 
+@contextmanager
+def change_atomically(database: Any) -> Iterator[None]:
+    """Undo the block if it raises. A write in it fails if another connection has changed what it has read."""
+    database.execute("savepoint disttrain")
+    try:
+        yield
+    except BaseException:
+        database.execute("rollback to disttrain")
+        raise
+    finally:
+        database.execute("release disttrain")
+
+
+def is_being_written(database: Any) -> bool:
+    """Return whether another connection holds the lock for writing, given a cursor of `open_committed`."""
+    database.execute("pragma busy_timeout = 0")
+    try:
+        database.execute("begin immediate")
+        database.execute("rollback")
+    except sys.modules["sqlite3"].OperationalError:
+        return True
+    finally:
+        database.execute(f"pragma busy_timeout = {_LOCK_SECONDS * 1000:.0f}")
+    return False
+
+
 def count_rows(database: Any, limit: int = -1) -> dict[str, int]:
     """Return the length of each table, or `limit` for a longer one."""
     query = "select name from sqlite_master where type = 'table' and rootpage and name not glob 'sqlite_*'"
     names = [name for (name,) in database.execute(query).fetchall()]
     count = "select count(*) from (select 1 from {} limit ?)"
-    return {name: database.execute(count.format(_quote(name)), (limit,)).fetchone()[0] for name in names}
+    return {name: database.execute(count.format(quote(name)), (limit,)).fetchone()[0] for name in names}
 
 
-def _list_columns(database: Any, name: str) -> tuple[list[str], list[str]]:
+def list_columns(database: Any, name: str) -> tuple[list[str], list[str]]:
+    """Return the `keys` and the `columns` of a `Table`."""
     columns = database.execute("select name, pk from pragma_table_info(?)", (name,)).fetchall()
     keys = [column for column, is_key in columns if is_key] or ["rowid"]
     return keys, [column for column, is_key in columns if not is_key]
@@ -108,25 +167,25 @@ def _list_columns(database: Any, name: str) -> tuple[list[str], list[str]]:
 
 def measure_table(database: Any, name: str, count: int, max_values: int) -> int | None:
     """Return about how many bytes a table with `count` rows has, or None if it has more than `max_values` values."""
-    keys, others = _list_columns(database, name)
+    keys, others = list_columns(database, name)
     if count * len(keys + others) > max_values:
         return None
-    lengths = ", ".join(f"total(length({_quote(column)}))" for column in keys + others)
-    return int(sum(database.execute(f"select {lengths} from {_quote(name)}").fetchone()))
+    lengths = ", ".join(f"total(length({quote(column)}))" for column in keys + others)
+    return int(sum(database.execute(f"select {lengths} from {quote(name)}").fetchone()))
 
 
 def read_table(database: Any, name: str, count: int, *, is_whole: bool = False) -> Table:
     """Read the first `MAX_VALUES` values of a table with `count` rows. Long ones are cut unless `is_whole`."""
-    keys, others = _list_columns(database, name)
+    keys, others = list_columns(database, name)
     limit = MAX_VALUES // len(keys + others)
     # An expression also keeps the script's converters from applying.
-    values = [f"+{column}" for column in map(_quote, keys)]
-    value = "+{0}" if is_whole else "case when length({0}) > 256 then substr({0}, 1, 256) else {0} end"
-    values += [value.format(_quote(column)) for column in others]
-    query = f"select {', '.join(values)} from {_quote(name)}"
+    values = [f"+{column}" for column in map(quote, keys)]
+    value = "+{0}" if is_whole else CUT_VALUE
+    values += [value.format(quote(column)) for column in others]
+    query = f"select {', '.join(values)} from {quote(name)}"
     if count > limit:  # A later reading must get the same rows.
-        query += f" order by {', '.join(map(_quote, keys))} limit {limit}"
-    rows = [[[value.hex()] if type(value) is bytes else value for value in row] for row in database.execute(query)]
+        query += f" order by {', '.join(map(quote, keys))} limit {limit}"
+    rows = list(map(encode_row, database.execute(query)))
     schema = database.execute("select sql from sqlite_master where tbl_name = ? and sql not null", (name,)).fetchall()
     return Table(name=name, schema=[sql for (sql,) in schema], keys=keys, columns=others, count=count, rows=rows)
 
@@ -144,7 +203,7 @@ def write_rows(database: Any, wanted: Table, present: Table | None, keys: Collec
     """Give the rows with some keys of `index_rows` the values that they have in `wanted`, or delete them."""
     for statement in wanted.schema if present is None else ():
         database.execute(statement)
-    size, name, columns = len(wanted.keys), _quote(wanted.name), [*map(_quote, wanted.keys + wanted.columns)]
+    size, name, columns = len(wanted.keys), quote(wanted.name), [*map(quote, wanted.keys + wanted.columns)]
     where = " and ".join(f"{key} is ?" for key in columns[:size])
     update = f"update {name} set {', '.join(f'{column} = ?' for column in columns)} where {where}"
     insert = f"insert or replace into {name} ({', '.join(columns)}) values ({', '.join('?' * len(columns))})"
@@ -161,5 +220,6 @@ def _decode(row: Row) -> list[Any]:
     return [bytes.fromhex(value[0]) if isinstance(value, list) else value for value in row]
 
 
-def _quote(name: str) -> str:
+def quote(name: str) -> str:
+    """Return a name as an identifier of SQL."""
     return '"' + name.replace('"', '""') + '"'
