@@ -23,10 +23,10 @@ class Process:
     def save(self):
         return Export.from_state_dict(copy.deepcopy(self.state.export().state_dict()))
 
-    def load(self, export):
+    def load(self, export, **options):
         """Return the kind of each loss."""
         checks = Mock()
-        self.state.load(export, checks)
+        self.state.load(export, checks, **options)
         return {call.args[0]: call.kwargs["kind"] for call in checks.add_not_restored.call_args_list}
 
 

@@ -15,6 +15,7 @@ import pytest
 import torch
 from torch.utils.data import DataLoader, Dataset, IterableDataset, WeightedRandomSampler
 
+from disttrain_contract import env
 from disttrain_runtime.errors import RecoveryError
 from disttrain_runtime.rank import training_start
 from disttrain_runtime.rank.checks import Check, RecoveryChecks
@@ -242,6 +243,20 @@ def test_new_loader_knows_what_training_has_assigned_to_its_dataset(monkeypatch,
     setattr(dataset, name, value)
     Rank(other := Transformed()).resume(Rank(dataset).train(1)[1][2])
     assert (getattr(other, name) == value) == is_training
+
+
+@pytest.mark.parametrize(("job", "expected"), [("first job", "hunter2"), ("later job", "its own")])
+def test_password_that_training_assigns_to_a_dataset_is_encrypted(monkeypatch, job, expected):
+    monkeypatch.setattr(training_start, "has_stepped", True)
+    monkeypatch.setenv(env.JOB_SECRET, "first job")
+    dataset, other = Transformed(), Transformed()
+    dataset.auth = other.auth = ("user", "its own")
+    Rank(dataset).train(1)
+    dataset.auth = ("user", "hunter2")
+    record = Rank(dataset).train(1)[1][2]
+    monkeypatch.setenv(env.JOB_SECRET, job)
+    Rank(other).resume(record)
+    assert other.auth == ("user", expected)
 
 
 @pytest.mark.parametrize("kind", ASSIGNMENTS)

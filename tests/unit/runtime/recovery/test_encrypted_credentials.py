@@ -1,12 +1,18 @@
-"""A credential in a long list is encrypted like any other, although such a list is searched as one text."""
+"""A credential is encrypted in any kind of container, including a long list, which is searched as one text."""
 
 from __future__ import annotations
 
 import json
+from types import SimpleNamespace
+from typing import NamedTuple
 
+import numpy as np
 import pytest
 
+from disttrain_contract import env
+from disttrain_runtime.recovery.tracking import encoding
 from disttrain_runtime.recovery.tracking.credentials import decrypt_credentials, encrypt_credentials
+from support.harness.tracked_state import Process
 from support.tokens import HUGGING_FACE, make_text
 
 pytestmark = pytest.mark.torch
@@ -21,3 +27,66 @@ def test_credential_in_a_long_list(secret: str, position: int) -> None:
     items.insert(position, secret)
     encrypted = json.dumps(encrypt_credentials(items))
     assert secret not in encrypted and json.loads(decrypt_credentials(encrypted, "items")) == items
+
+
+class Config(NamedTuple):
+    rate: float
+    password: str
+
+
+HOLDERS = {
+    "tuple": ("auth", lambda secret: ("user", secret)),
+    "list": ("password", lambda secret: [secret]),
+    "set": ("api_key", lambda secret: frozenset([secret])),
+    "nested tuples": ("credentials", lambda secret: (("user", secret),)),
+    "namedtuple": ("value", lambda secret: Config(0.1, secret)),
+    "namedtuple under a name": ("credentials", lambda secret: Config(0.1, secret)),
+    "array of objects": ("auth", lambda secret: np.array([["user", secret]], object)),
+    "dict in an array": ("value", lambda secret: np.array([{"password": secret}, 1], object)),
+    "tuple in an object": ("value", lambda secret: SimpleNamespace(auth=("user", secret))),
+    "long list": ("auth", lambda secret: [("user", secret)] * 300),
+    "records": ("value", lambda secret: [{"auth": ("user", secret)} for _ in range(300)]),
+    "long dict": ("value", lambda secret: {str(key): 1 for key in range(300)} | {"auth": ("user", secret)}),
+}
+
+
+def create_process(name, value):
+    process = Process(lambda: None)
+    setattr(process.owner, name, value)
+    return process
+
+
+@pytest.mark.parametrize("holder", HOLDERS)
+def test_password_is_known_by_the_name_of_its_holder(holder, monkeypatch):
+    name, hold = HOLDERS[holder]
+    monkeypatch.setenv(env.JOB_SECRET, "first job")
+    saved = create_process(name, hold("hunter2")).save()
+    assert not any("hunter2" in entry.text for entry in saved.entries.values())
+    for job, expected in (("first job", "hunter2"), ("later job", "its own")):
+        monkeypatch.setenv(env.JOB_SECRET, job)
+        new = create_process(name, hold("its own"))
+        assert new.load(saved) == {} and repr(getattr(new.owner, name)) == repr(hold(expected))
+
+
+@pytest.mark.parametrize("create", [list, lambda items: np.array(items, object)], ids=["list", "array"])
+def test_password_that_training_changes_in_place(create, monkeypatch):
+    old, new = (Process(lambda: SimpleNamespace(auth=create(["user", "its own"]))) for _ in range(2))
+    old.owner.value.auth[1] = "hunter2"
+    saved = old.save()
+    assert saved.entries and not any("hunter2" in entry.text for entry in saved.entries.values())
+    monkeypatch.setenv(env.JOB_SECRET, "later job")
+    assert new.load(saved) == {} and list(new.owner.value.auth) == ["user", "its own"]
+
+
+def test_later_job_gets_the_other_fields_of_a_namedtuple(monkeypatch):
+    saved = create_process("value", Config(0.1, "hunter2")).save()
+    monkeypatch.setenv(env.JOB_SECRET, "later job")
+    new = create_process("value", Config(0.5, "its own"))
+    assert new.load(saved) == {} and new.owner.value == (0.1, "its own")
+
+
+def test_password_that_an_earlier_release_has_stored_loads():
+    saved = create_process("auth", ()).save()
+    saved.entries["owner=auth"] = encoding.Encoded(json.dumps(["tuple", "builtins:tuple", ["user", "hunter2"]]))
+    new = Process(lambda: None)
+    assert new.load(saved) == {} and new.owner.auth == ("user", "hunter2")

@@ -8,6 +8,7 @@ import threading
 import uuid
 import weakref
 from contextlib import closing
+from functools import partial
 
 import numpy as np
 import optuna
@@ -17,6 +18,7 @@ from scipy.sparse import lil_matrix
 from torch import distributions, nn
 from torch.utils.data import ConcatDataset, DataLoader, DistributedSampler, Subset, TensorDataset
 
+from disttrain_runtime.rank.checks import Deviation
 from disttrain_runtime.recovery.tracking import adapters, plain
 from disttrain_runtime.recovery.tracking.encoding import Encoded
 from disttrain_runtime.recovery.tracking.graph import ObjectGraph
@@ -163,6 +165,36 @@ def test_sampler_of_another_number_of_ranks_is_not_restored():
     old.owner.value = DistributedSampler(range(9), 2, 0)
     new.load(old.save())
     assert (new.owner.value.num_replicas, new.owner.value.rank) == (3, 2)
+
+
+def create_share(rank, size, epoch=0):
+    return Subset(range(24), list(range(epoch, 24))[rank::size])
+
+
+@pytest.mark.parametrize("has_preview", [False, True])
+@pytest.mark.parametrize("wrap", [lambda share: share, lambda share: {"train": share}], ids=["variable", "dict"])
+@pytest.mark.parametrize("is_built_again", [False, True])
+def test_resize_keeps_the_share_that_the_new_rank_has_built(is_built_again, wrap, has_preview):
+    old = Process(lambda: None if is_built_again else wrap(create_share(0, 2)))
+    new = Process(lambda: None if is_built_again else wrap(create_share(2, 3)))
+    old.owner.value = wrap(create_share(0, 2, epoch=1))
+    if has_preview:
+        new.state.preview(old.save(), None, is_resized=True)
+    if is_built_again:
+        new.owner.value = wrap(create_share(2, 3, epoch=1))
+    losses = new.load(old.save(), is_resized=True)
+    share = new.owner.value if isinstance(new.owner.value, Subset) else new.owner.value["train"]
+    assert share.indices == create_share(2, 3, epoch=int(is_built_again)).indices
+    assert list(losses.values()) == [Deviation.CHOSEN] and "owner.value" in next(iter(losses))
+
+
+@pytest.mark.parametrize(("is_resized", "first"), [(True, [0, 1]), (False, [2, 3])])
+def test_subset_that_is_no_share_is_restored(is_resized, first):
+    """The first one may be a random split, which differs for another reason than a resize."""
+    old, new = Process(lambda: Subset(range(9), [0, 1])), Process(lambda: Subset(range(9), first))
+    for indices, load in (([0, 1, 5], partial(new.state.preview, counters=None)), ([0, 1, 5, 7], new.load)):
+        old.owner.value = Subset(range(9), indices)
+        assert not load(old.save(), is_resized=is_resized) and new.owner.value.indices == indices
 
 
 def test_stored_weak_reference_cannot_call_a_function_of_the_script():

@@ -16,7 +16,7 @@ from __future__ import annotations
 import copy
 import threading
 import weakref
-from collections.abc import Collection, Iterator, MutableMapping
+from collections.abc import Collection, MutableMapping
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from itertools import count, islice
@@ -33,11 +33,13 @@ from disttrain_runtime.rank.checks import Deviation, RecoveryChecks
 from disttrain_runtime.recovery.data.attributes import list_parts
 from disttrain_runtime.recovery.data.digests import digest_contents
 from disttrain_runtime.recovery.state.rank_state import from_bytes, join_parts, split_parts, to_bytes
-from disttrain_runtime.recovery.tracking.classes import read_attributes
 from disttrain_runtime.recovery.tracking.contents import read_contents
+from disttrain_runtime.recovery.tracking.credentials import encrypt_text
 from disttrain_runtime.recovery.tracking.encoding import Decoder, Encoded, Encoder
 from disttrain_runtime.recovery.tracking.graph import ObjectGraph
 from disttrain_runtime.recovery.tracking.kinds import Kind, classify_type, copy_items, list_values, replace_items
+from disttrain_runtime.recovery.tracking.outputs import fill_placeholders
+from disttrain_runtime.recovery.tracking.shares import digest_sample
 from disttrain_runtime.serialization.digests import summarize_names
 from disttrain_runtime.torch_compat.tensors import get_version
 
@@ -47,7 +49,6 @@ _MAX_WATCHED_NUMBERS = 65_536
 _MAX_ITEMS = 256
 """A longer container of anything but numbers holds samples."""
 _MAX_SAMPLED_ITEMS = 8
-_MAX_SAMPLED_DEPTH = 5
 _NUMBERS = (int, float)
 
 
@@ -58,7 +59,7 @@ class Member(NamedTuple):
         digest: By this, another process compares its own value. It leaves out the states of generators.
         data: The encoded value, or nothing if it cannot be copied.
         is_replaced: Whether it is another object than before. Otherwise it has changed in place.
-        origin: The result of `_digest_sample` for its first value, or 0 if that is unknown.
+        origin: The result of `digest_sample` for its first value, or 0 if that is unknown.
     """
 
     digest: int
@@ -89,7 +90,7 @@ class _Owner:
 
     def get_origin(self, name: str) -> int:
         """Return the value for `Member.origin`. A member that training adds counts as None before."""
-        return self.origins.get(name) or _digest_sample(None)
+        return self.origins.get(name) or digest_sample(None)
 
     def note_loaded(self, name: str, value: object) -> None:
         """Note that loading has changed a member."""
@@ -208,7 +209,7 @@ class Assignments:
             live = _list_members(owner.attributes) if changes else {}
             for name in (changes.keys() & live.keys()) - owner.counters:
                 # The script usually has a variable for a large item, through which that is restored later.
-                if (member := _encode(live[name])) and (member.data or name in owner.attributes):
+                if (member := _encode(live[name], name)) and (member.data or name in owner.attributes):
                     member = member._replace(is_replaced=changes[name], origin=owner.get_origin(name))
                     members[f"{path}.{name}"] = member
         return members
@@ -222,7 +223,7 @@ class Assignments:
             path, _, name = key.rpartition(".")
             if (owner := self._owners.get(path)) is None or (value := owner.reference()) is None:
                 continue
-            live = _encode(_list_members(vars(value)).get(name))
+            live = _encode(_list_members(vars(value)).get(name), name)
             # The script may have made the same assignment again, and other variables may refer to that value.
             is_equal = live is not None and live.digest == saved.digest
             if self._is_resharded and not is_equal and saved.origin != owner.get_origin(name):
@@ -277,30 +278,8 @@ def _list_members(attributes: dict[str, Any]) -> dict[str, Any]:
 
 
 def _create_owner(value: Any, seen: dict[str, tuple[int, object]]) -> _Owner:
-    origins = {name: _digest_sample(member) for name, member in _list_members(vars(value)).items()}
+    origins = {name: digest_sample(member) for name, member in _list_members(vars(value)).items()}
     return _Owner(weakref.ref(value), seen, origins)
-
-
-def _digest_sample(value: Any) -> int:
-    """Return a digest of the sizes and the first items of a value, at a cost that does not grow with its size."""
-    with suppress(Exception):  # A tensor may have no data.
-        return xxhash.xxh3_64_intdigest(repr(list(islice(_list_sample(value, 0), _MAX_ITEMS))).encode())
-    return 1
-
-
-def _list_sample(value: Any, depth: int) -> Iterator[object]:
-    kind = classify_type(type(value))
-    yield value if type(value) in (bool, int, float) else type(value).__name__
-    if type(value) is str:  # It may be a whole corpus.
-        yield len(value), value[:_MAX_ITEMS]
-    elif kind in (Kind.TENSOR, Kind.ARRAY):
-        yield tuple(value.shape), value[(slice(2),) * value.ndim].tolist()
-    elif depth < _MAX_SAMPLED_DEPTH:
-        if is_container := kind in (Kind.CONTAINER, Kind.TUPLE):
-            yield len(value)
-        public = (item for name, item in read_attributes(value).items() if not name.startswith("_"))
-        for item in islice(list_values(value) if is_container else public, _MAX_SAMPLED_ITEMS):
-            yield from _list_sample(item, depth + 1)
 
 
 def _identify(value: Any, depth: int = 0) -> tuple[int, object]:
@@ -338,7 +317,7 @@ def _is_short(container: Any, max_numbers: int) -> bool:
     return len(container) <= (max_numbers if has_numbers else _MAX_ITEMS)
 
 
-def _encode(value: Any) -> Member | None:
+def _encode(value: Any, name: str) -> Member | None:
     """Return None for something that is restored by other means, or that each process creates itself, as a file is."""
     kind = classify_type(type(value))
     if kind is Kind.GENERATOR or (kind is Kind.CONTAINER and not _is_short(value, _MAX_NUMBERS)):
@@ -351,8 +330,8 @@ def _encode(value: Any) -> Member | None:
             return None  # A copy would no longer follow the model.
         if not encoded.is_abridged and encoded.nbytes <= _MAX_BYTES and all(each.is_cpu for each in encoded.tensors):
             complete = Encoder(ObjectGraph({}, {}), read_contents).encode("", value)
-            data = join_parts(complete.text.encode(), *map(to_bytes, complete.tensors))
-            return Member(digest_contents([encoded.text, *encoded.tensors]), data)
+            data = join_parts(encrypt_text(complete.text, name).encode(), *map(to_bytes, complete.tensors))
+            return Member(digest_contents([encrypt_text(encoded.text, name), *encoded.tensors]), data)
         if kind in (Kind.TENSOR, Kind.ARRAY):
             return Member(digest_contents(value))
     parts = _list_fixed_parts(value).values() if callable(value) or kind is Kind.CONTAINER else ()
@@ -371,6 +350,8 @@ def _assign(attributes: dict[str, Any], name: str, member: Member) -> bool:
         decoder = Decoder(ObjectGraph({}, {}), torch.device("cpu"), {})
         new = decoder.decode("", Encoded(text.decode(), list(map(from_bytes, tensors))))
         live: Any = _list_members(attributes).get(name)
+        if decoder.has_outputs:  # These are the credentials of an earlier job.
+            new, _ = fill_placeholders(new, live, ())
         kind = classify_type(type(new)) if type(new) is type(live) and not member.is_replaced else None
         if kind is Kind.CONTAINER:
             replace_items(live, copy_items(new))

@@ -78,7 +78,7 @@ class StateRestorer:
         """Load the state without checking it."""
         self._load_client()
         if (record := self._read_record()) is not None:
-            self._state.carried.preview(record.export, counters)
+            self._state.carried.preview(record.export, counters, is_resized=self._is_resized)
 
     def read_lineage(self) -> str:
         """Return the encoded lineage of a state whose position has been read. This does not communicate."""

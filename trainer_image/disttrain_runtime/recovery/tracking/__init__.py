@@ -14,6 +14,7 @@ the weights, a teacher, a queue of negatives, a counter. Read the modules in thi
 - `outputs`: log files and the like inside an entry. `script_code` tells what depends on them.
 - `encoding`: an entry as JSON and tensors, without pickle.
 - `credentials`: keeps tokens and passwords out of that JSON.
+- `shares`: keeps a rank's own datasets after a resize.
 - `storage`: lets tensors that shared memory share it again.
 - `library_generators`: random number generators in the global variables of imported modules.
 - `graph`: walks the objects, and names each by a path that is the same in every process.

@@ -64,6 +64,7 @@ class Export:
         storages: The result of `SharedStorage.describe`, as JSON.
         generators: The result of `LibraryGenerators.read` by the rank, as JSON. A rank that a resize adds keeps its own
             generators, because it must not draw the same numbers as another rank.
+        origins: See `Shares.origins`. It is empty unless the entries have a new dataset or sampler.
     """
 
     entries: dict[str, Encoded] = field(default_factory=dict)
@@ -76,6 +77,7 @@ class Export:
     clock: str = ""
     storages: str = "[]"
     generators: str = "{}"
+    origins: str = "{}"
 
     @property
     def losses(self) -> Losses:
@@ -230,6 +232,7 @@ class CarriedState:
                     clock=tracker.clock,
                     storages=json.dumps(self._storage.describe(sources | self._list_optimizer_tensors(), sources)),
                     generators=json.dumps({os.environ.get("RANK", "0"): self._generators.read()}),
+                    origins=tracker.shares.origins if tracker.has_copied_data else "{}",
                     unchecked=[f"the attributes of {model}"] * tracker.roots.is_opaque + unchecked,
                 ).add_losses(self._inherited | failures)
         if self._has_failed:
@@ -274,16 +277,25 @@ class CarriedState:
             if (room := room - size) >= 0:
                 yield path
 
-    def load(self, export: Export, checks: RecoveryChecks, misfit: Deviation = Deviation.INCOMPLETE) -> None:
+    def load(
+        self,
+        export: Export,
+        checks: RecoveryChecks,
+        misfit: Deviation = Deviation.INCOMPLETE,
+        *,
+        is_resized: bool = False,
+    ) -> None:
         """Put the state of another process in place, compare the live objects with it, and record the outcome.
 
         `misfit` is the kind of a saved value for which this process has no place, as after an edit of the script.
+        `is_resized` says that the other process was in a group of another size.
         """
         problems = export.losses
         if (tracker := self.tracker) is not None:
             with self._guard():
                 if export.kinds is None and list_hook_states(tracker.roots.list_communication_hooks()):
                     problems["the state of DDP's communication hook"] = Deviation.INCOMPLETE
+                tracker.shares.begin_load(export.origins, is_resized=is_resized)
                 lost = self._load_and_compare(tracker, export)
                 for kind in dict.fromkeys(lost.values()):
                     names = [name for name in lost if lost[name] is kind]
@@ -323,13 +335,14 @@ class CarriedState:
                 return _encode_counters(entries, {key: entry for key, entry in entries.items() if _is_tiny(entry)})
         return b""
 
-    def preview(self, export: Export, counters: bytes | None) -> None:
+    def preview(self, export: Export, counters: bytes | None, *, is_resized: bool = False) -> None:
         """Load any earlier `counters`, and the export's values of the larger entries that existed then, unchecked."""
         if (tracker := self.tracker) is not None and counters != b"":
             with self._guard():
                 keys, values = _decode_counters(counters) if counters else (set(export.entries), {})
                 # The way to the position may read a file, a queue or an iterator again.
                 entries = {k: v for k, v in export.entries.items() if k in keys and not tracker.is_consumed(k)} | values
+                tracker.shares.begin_load(export.origins, is_resized=is_resized)
                 tracker.load({key: entry for key, entry in entries.items() if not key.endswith(Positions.suffix)}, {})
                 tracker.convert_clocks(keys, export.clock)
 

@@ -11,7 +11,7 @@ from collections.abc import Callable, Hashable, Mapping, Sequence
 from itertools import chain, count, islice, repeat
 from typing import Any
 
-from disttrain_runtime.recovery.tracking.credentials import encrypt_credentials
+from disttrain_runtime.recovery.tracking.credentials import encrypt_items
 from disttrain_runtime.recovery.tracking.kinds import SCALAR_TYPES
 
 _MAX_GROUPS = 64
@@ -19,8 +19,6 @@ _MAX_GROUPS = 64
 _NUMBERS = SCALAR_TYPES - {str}
 _GROUPS: dict[object, str] = dict.fromkeys(_NUMBERS, "number")
 _GROUPS |= {cls: cls.__name__ for cls in (str, dict, list, tuple)}
-_RANDOM_TEXT = "a1" * 8
-"""This is a credential only under a name that says so."""
 
 
 class NotPlainError(Exception):
@@ -52,7 +50,7 @@ class ColumnEncoder:
         self._encode_other, self._known = encode_other, known
         start = len(self._objects)
         try:
-            return self._encode(items, "")
+            return self._encode(items)
         except NotPlainError:
             for each in self._objects[start:]:
                 del self.numbers[id(each)]
@@ -61,18 +59,14 @@ class ColumnEncoder:
         finally:
             del self._encode_other  # It refers to the owner, whose tensors would otherwise wait for a collection.
 
-    def _encode(self, items: list[Any], name: str) -> list[Any]:
-        """Encode a column. `name` is the key under which dicts hold its items."""
+    def _encode(self, items: list[Any]) -> list[Any]:
         classes = set(map(type, items))
-        if classes <= _NUMBERS:
+        if classes <= _NUMBERS or classes == {str}:
             return ["values", items]
         if len(set(map(_GROUPS.get, classes))) > 1:
-            return self._encode_groups(items, list(map(_GROUPS.get, map(type, items))), name)
-        if classes == {str}:  # The search for other credentials covers the whole value afterward.
-            is_secret = encrypt_credentials(_RANDOM_TEXT, name) != _RANDOM_TEXT
-            return ["values", list(map(encrypt_credentials, items, repeat(name))) if is_secret else items]
+            return self._encode_groups(items, list(map(_GROUPS.get, map(type, items))))
         if classes == {tuple}:
-            return ["tuples", list(map(len, items)), self._encode(list(chain.from_iterable(items)), "")]
+            return ["tuples", list(map(len, items)), self._encode(list(chain.from_iterable(items)))]
         if classes in ({dict}, {list}):
             return self._encode_mutable(items)
         return self._encode_others(items)
@@ -80,13 +74,13 @@ class ColumnEncoder:
     def _encode_others(self, items: list[Any]) -> list[Any]:
         return ["values", list(map(self._encode_other, items))]
 
-    def _encode_groups(self, items: list[Any], keys: Sequence[Hashable], name: str) -> list[Any]:
+    def _encode_groups(self, items: list[Any], keys: Sequence[Hashable]) -> list[Any]:
         groups: dict[Hashable, list[Any]] = {key: [] for key in dict.fromkeys(keys)}
         if len(groups) > _MAX_GROUPS:
             raise NotPlainError
         deque(map(list.append, map(groups.__getitem__, keys), items), maxlen=0)
         choices = list(map(dict(zip(groups, count())).__getitem__, keys))
-        return ["groups", choices, [self._encode(group, name) for group in groups.values()]]
+        return ["groups", choices, [self._encode(group) for group in groups.values()]]
 
     def _encode_mutable(self, items: list[Any]) -> list[Any]:
         numbers = dict(zip(map(id, items), count(len(self._objects))))
@@ -103,17 +97,19 @@ class ColumnEncoder:
             return ["shared", list(map(positions.get, map(id, items), repeat(0))), node, others]
         if type(items[0]) is list:
             self._add(items, numbers)
-            return ["lists", list(map(len, items)), self._encode(list(chain.from_iterable(items)), "")]
+            return ["lists", list(map(len, items)), self._encode(list(chain.from_iterable(items)))]
         keys, all_keys = list(items[0]), list(chain.from_iterable(items))
         if not {str}.issuperset(map(type, all_keys)):
             raise NotPlainError
         if len(set(map(len, items))) > 1 or all_keys != keys * len(items):
-            return self._encode_groups(items, list(map(tuple, items)), "")
+            return self._encode_groups(items, list(map(tuple, items)))
         self._add(items, numbers)
         values = list(chain.from_iterable(map(dict.values, items)))
         if len(values) != len(all_keys):  # Another thread has changed a dict.
             raise NotPlainError
-        return ["dicts", len(items), keys, [self._encode(values[i :: len(keys)], key) for i, key in enumerate(keys)]]
+        # The search for other credentials covers the whole value afterward.
+        columns = [encrypt_items(self._encode(values[i :: len(keys)]), key) for i, key in enumerate(keys)]
+        return ["dicts", len(items), keys, columns]
 
     def _add(self, items: list[Any], numbers: dict[int, int]) -> None:
         self._objects += items

@@ -16,6 +16,7 @@ import json
 import logging
 import os
 import re
+from collections.abc import Iterable
 from functools import cache, lru_cache
 from typing import Any
 
@@ -39,6 +40,12 @@ _HEADER_START = re.compile(r"\n(?:Bearer|Basic|[Tt]oken) ")
 _MAX_CACHED_LENGTH = 256
 _find_cached_credential = lru_cache(maxsize=4096)(find_credential)
 """Every snapshot encodes the same short strings again, such as the names of parameters."""
+_NAME_HINT = re.compile("auth|cookie|pass|secret|credential|sas|jwt|bearer|key|token", re.IGNORECASE)
+"""Each secret name contains one of these. Searching for them spares the keys of a large dict the exact test."""
+_LOGIN_NAME = re.compile(r"(?<![a-z0-9])auth\W*$", re.IGNORECASE)
+"""A string with this name is usually a method, but a pair is a user and a password."""
+_RANDOM_TEXT = "a1" * 8
+"""This is a credential only under a name that says so."""
 
 
 def encrypt_credentials(node: Any, name: str = "") -> Any:
@@ -46,21 +53,62 @@ def encrypt_credentials(node: Any, name: str = "") -> Any:
     if type(node) is str:
         find = _find_cached_credential if (length := len(node)) <= _MAX_CACHED_LENGTH else find_credential
         if (name or length >= _MIN_UNNAMED_LENGTH) and (find(node, name) or _has_own_secret(node)):
-            return _encrypt(node)
+            return node if node.startswith(_MARK) else _encrypt(node)
         return node
     if type(node) is dict:
         keys, values = node["keys"], node["values"]
-        if len(keys) != len(values) or str not in set(map(type, values)):  # The two lists may have been abridged.
+        is_paired = len(keys) == len(values)  # The two lists may have been abridged.
+        if not (is_paired and (str in set(map(type, values)) or has_secret_name(keys))):
             return {"keys": encrypt_credentials(keys), "values": encrypt_credentials(values)}
         named = [encrypt_credentials(v, k if type(k) is str else "") for k, v in zip(keys, values, strict=True)]
         return {"keys": encrypt_credentials(keys), "values": named}
     if type(node) is not list or not (types := set(map(type, node))) & {str, list, dict}:
         return node
+    if name:
+        node = encrypt_items(node, name)
     if len(node) > _MAX_SEARCHED_ITEMS and types == {str}:
         joined = "\n".join(["", *node])
         if not (_HEADER_START.search(joined) or find_credential(joined) or _has_own_secret(joined)):
             return node
     return [encrypt_credentials(item) if type(item) in (str, list, dict) else item for item in node]
+
+
+def encrypt_items(node: Any, name: str) -> Any:
+    """Encrypt the strings in the node of a tuple, a list, a set, an array or a column, if its name is a secret one."""
+    if type(node) is not list or not _is_secret_name(name):
+        return node
+    name = "password" if _LOGIN_NAME.search(name) else name
+    match node:
+        case (
+            ["tuple", _, list(items)]
+            | ["values", list(items)]
+            | ["groups", _, list(items)]
+            | ["new", "container" | "objects", *_, list(items)]
+            | ["into", _, "container", *_, list(items)]
+        ):
+            encrypted = [(encrypt_credentials if type(item) is str else encrypt_items)(item, name) for item in items]
+            return [*node[:-1], encrypted]
+        case ["columns" | "tuples" | "lists", *_, column]:
+            return [*node[:-1], encrypt_items(column, name)]
+        case ["shared", positions, new, known]:
+            return ["shared", positions, encrypt_items(new, name), known]
+        case _:
+            return node
+
+
+def encrypt_text(text: str, name: str) -> str:
+    """Do as `encrypt_credentials` for the JSON text of a value that was encoded without its name."""
+    return json.dumps(encrypt_credentials(json.loads(text), name)) if _is_secret_name(name) else text
+
+
+def has_secret_name(keys: Iterable[Any]) -> bool:
+    """Return whether any key of a dict, or any field of a namedtuple, may make its value a credential."""
+    return any(map(_is_secret_name, filter(_NAME_HINT.search, [key for key in keys if type(key) is str])))
+
+
+@lru_cache(maxsize=4096)
+def _is_secret_name(name: str) -> bool:
+    return bool(_NAME_HINT.search(name) and (_LOGIN_NAME.search(name) or find_credential(_RANDOM_TEXT, name)))
 
 
 def decrypt_credentials(text: str, name: str) -> str:

@@ -17,7 +17,7 @@ import threading
 import weakref
 from bisect import bisect_left
 from collections import OrderedDict, defaultdict, deque
-from collections.abc import Callable, Collection, Hashable, Mapping, Sequence
+from collections.abc import Callable, Collection, Hashable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from decimal import Decimal
@@ -46,7 +46,7 @@ from disttrain_runtime.recovery.tracking.classes import (
 )
 from disttrain_runtime.recovery.tracking.columns import ColumnDecoder, ColumnEncoder, NotPlainError
 from disttrain_runtime.recovery.tracking.contents import read_contents
-from disttrain_runtime.recovery.tracking.credentials import decrypt_credentials, encrypt_credentials
+from disttrain_runtime.recovery.tracking.credentials import decrypt_credentials, encrypt_credentials, has_secret_name
 from disttrain_runtime.recovery.tracking.graph import MISSING, ObjectGraph, is_inside, is_script_function
 from disttrain_runtime.recovery.tracking.kinds import (
     FROZEN_DICTS,
@@ -203,7 +203,10 @@ class Encoder:
         # A frozendict of the set-up is named, because a large one has items without paths.
         if kind is Kind.TUPLE and not (type(value) in FROZEN_DICTS and id(value) in self._graph.paths):
             items = dict(value.items()) if isinstance(value, FROZEN_DICTS) else value
-            return ["tuple", _name_class(type(value)), self._encode_items(items, is_set=isinstance(value, frozenset))]
+            nodes = self._encode_items(items, is_set=isinstance(value, frozenset))
+            if type(names := getattr(type(value), "_fields", None)) is tuple and has_secret_name(names):
+                nodes = encrypt_credentials({"keys": list(names), "values": nodes})["values"]
+            return ["tuple", _name_class(type(value)), nodes]
         if (path := self._graph.paths.get(id(value))) is not None:
             is_copied = self._owner is not None and kind in _COPIED_KINDS and is_inside(path, [self._owner])
             if not is_copied:
@@ -344,11 +347,11 @@ class Encoder:
         if isinstance(items, dict):
             return {
                 "keys": self._encode_list(list(items), are_keys=True),
-                "values": self._encode_list([*items.values()]),
+                "values": self._encode_list([*items.values()], names=items),
             }
         return self._encode_list(sorted(items, key=repr) if is_set else list(items), are_keys=is_set)
 
-    def _encode_list(self, items: list[Any], *, are_keys: bool = False) -> list[Any]:
+    def _encode_list(self, items: list[Any], *, are_keys: bool = False, names: Iterable[Any] = ()) -> list[Any]:
         is_flat = SCALAR_TYPES.issuperset(map(type, items))
         if self.abridge and len(items) > (_MAX_SCALARS if is_flat else _MAX_ITEMS):
             self._result.is_abridged = True
@@ -360,8 +363,9 @@ class Encoder:
             return [["id", paths[key]] if type(key) is int and key in paths else self._encode(key) for key in items]
         if is_flat:
             return items
-        # A string among the values of a dict needs its key, which may show that it is a credential.
-        if len(items) > _MAX_ITEMS and str not in set(map(type, items)) and (node := self._encode_columns(items)):
+        # A value of a dict needs its key if that may show that it is a credential.
+        has_columns = len(items) > _MAX_ITEMS and str not in set(map(type, items)) and not has_secret_name(names)
+        if has_columns and (node := self._encode_columns(items)):
             return [["columns", node]]
         return [self._encode(item) for item in items]
 
@@ -445,7 +449,7 @@ class ExactEncoder(Encoder):
         return super()._encode(value)
 
     @override
-    def _encode_list(self, items: list[Any], *, are_keys: bool = False) -> list[Any]:
+    def _encode_list(self, items: list[Any], *, are_keys: bool = False, names: Iterable[Any] = ()) -> list[Any]:
         if {nn.Parameter}.issuperset(map(type, items)) and all(paths := [*map(self._graph.paths.get, map(id, items))]):
             return [["path", path] for path in paths]  # The parameters of a group are most of what has no plan.
         # Any number may be an ID or an address.
@@ -666,6 +670,10 @@ class Decoder:
             return self._decode(json.loads(decrypt_credentials(encoded.text, name)))
         finally:
             del self._decoders  # They refer to this object, so the decoded tensors would wait for a collection.
+
+    def list_data(self) -> list[Any]:
+        """Return the datasets and samplers that decoding has created."""
+        return list(filter(plain.is_data, self._labeled.values()))
 
     def list_tensors(self) -> dict[str, Tensor]:
         """Return the tensors that decoding has created, by their labels."""

@@ -111,7 +111,11 @@ def is_output(value: Any) -> bool:
 
 
 def fill_placeholders(
-    value: Any, current: Any, known: Collection[int], list_data_in_use: Callable[[], Collection[int]] = set
+    value: Any,
+    current: Any,
+    known: Collection[int],
+    list_data_in_use: Callable[[], Collection[int]] = set,
+    keeps_share: Callable[[Any, Any], bool] = lambda *_: False,
 ) -> tuple[Any, list[Any]]:
     """Give a decoded value the outputs of `current`, which is this process's value of the same variable.
 
@@ -124,6 +128,7 @@ def fill_placeholders(
         list_data_in_use: Returns the IDs of the loaders' datasets and samplers. If the script has created one again,
             it stays, because a call such as `sampler.set_epoch` must reach the loader. So does a sampler that
             has another rank or number of replicas after a resize.
+        keeps_share: Returns whether any other value of this process stays in place of a new dataset or sampler.
 
     Returns:
         The value, or `current` if all of it is left out, and the parts that are left out.
@@ -140,20 +145,23 @@ def fill_placeholders(
         is_new_data = plain.is_data(item) and type(own) is type(item) and id(item) not in known
         if is_new_data and (_has_other_share(item, own) or (id(own) not in known and id(own) in list_data_in_use())):
             return own
+        if plain.is_data(item) and id(item) not in known and keeps_share(own, item):
+            return own
         if id(item) not in known and (target := get_proxied(item)) is not None:
             target = fill(target, get_proxied(own))
             return _ABSENT if target is _ABSENT else MappingProxyType(target)
         kind = classify_type(cls := type(item))
-        if id(item) in known or not (kind in ENTERED or (kind is Kind.RESOURCE and plain.is_plain_class(cls))):
+        is_entered = item.dtype.kind == "O" if kind is Kind.ARRAY else kind in ENTERED
+        if id(item) in known or not (is_entered or (kind is Kind.RESOURCE and plain.is_plain_class(cls))):
             return item
         if id(item) in results:
             return results[id(item)]
         results[id(item)] = item
         is_present = type(own) is type(item) or (kind is Kind.CONTAINER and isinstance(own, type(item)))
-        parts, own_parts = read_children(item), read_children(own) if is_present else {}
+        parts, own_parts = _read_parts(item), _read_parts(own) if is_present else {}
         filled = {key: fill(part, own_parts.get(key)) for key, part in parts.items()}
         absent = [key for key, part in filled.items() if part is _ABSENT]
-        if absent and (not is_present or kind is Kind.TUPLE):
+        if absent and (not is_present or kind in (Kind.TUPLE, Kind.ARRAY)):
             results[id(item)] = _ABSENT
         elif any(filled[key] is not part for key, part in parts.items()):
             omitted.extend(parts[key] for key in absent)
@@ -178,12 +186,19 @@ def _fill_placeholder(placeholder: Placeholder, own: Any) -> Any:
     return own
 
 
+def _read_parts(value: Any) -> dict[Any, Any]:
+    return dict(enumerate(value.flat)) if classify_type(type(value)) is Kind.ARRAY else read_children(value)
+
+
 def _write_parts(value: Any, parts: dict[Any, Any]) -> Any:
     kind = classify_type(type(value))
     if kind is Kind.TUPLE:
         return create_frozen(type(value), parts if type(value) in FROZEN_DICTS else list(parts.values()))
     if kind is Kind.CONTAINER:
         replace_items(value, parts if isinstance(value, dict) else parts.values())
+    elif kind is Kind.ARRAY:
+        for index, part in parts.items():
+            value.flat[index] = part
     else:
         write_attributes(value, parts)
     return value

@@ -422,7 +422,7 @@ class CheckedState:
                 "new job from its model"
             )
         self._check_buffers(record)
-        self.carried.load(export, self._checks, self._misfit)
+        self.carried.load(export, self._checks, self._misfit, is_resized=is_resized)
         if is_resized and (tracker := self.carried.tracker) is not None and tracker.loaded_data:
             names = [tracker.describe(key) for key in sorted(tracker.loaded_data)]
             self._checks.add_unchecked(f"{summarize_names(names)}, which may be the share of a rank in the old group")

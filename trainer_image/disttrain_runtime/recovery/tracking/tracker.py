@@ -14,7 +14,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
-from torch.utils.data import DataLoader
+from torch.utils.data import DataLoader, Dataset, Sampler
 
 from disttrain_runtime.rank.checks import Deviation
 from disttrain_runtime.recovery.state.carriers.base import Carrier, LostEntryError, classify_part
@@ -32,6 +32,7 @@ from disttrain_runtime.recovery.tracking.graph import is_inside
 from disttrain_runtime.recovery.tracking.kinds import Kind, classify
 from disttrain_runtime.recovery.tracking.other_optimizers import OtherOptimizers, list_parameters
 from disttrain_runtime.recovery.tracking.roots import StateRoots, build_graph, has_groups, walk_roots
+from disttrain_runtime.recovery.tracking.shares import Shares
 from disttrain_runtime.recovery.tracking.untracked import UntrackedChanges
 from disttrain_runtime.serialization.digests import SMALL_BYTES
 from disttrain_runtime.torch_compat.fsdp import list_sharded_parameters
@@ -52,8 +53,10 @@ class StateTracker:
         graph: The objects of the set-up that are tracked or excluded.
         tensors: The carrier of its tensors and arrays.
         clock: Describes the clock of this process, for `convert_clocks` in another.
+        shares: Decides which datasets and samplers a load keeps after a resize.
         loaded_data: The keys of the entries in which a load has put another process's dataset or sampler.
         copied_ids: The IDs of the objects that training has created and that the last `encode` has copied.
+        has_copied_data: Whether a dataset or a sampler is among them.
         covered: The paths of the objects whose state dicts the last `encode` has copied. Nothing in them is reported.
     """
 
@@ -66,6 +69,7 @@ class StateTracker:
         self._device = device
         self._step = self._num_reviews = self._num_known_entries = 0
         self.copied_ids: set[int] = set()
+        self.has_copied_data = False
         self.covered: list[str] = []
         self.loaded_data: set[str] = set()
         self._data_keys: set[str] = set()
@@ -85,6 +89,7 @@ class StateTracker:
         )  # fmt: skip
         """The first one that takes a key carries that entry."""
         self._untracked = UntrackedChanges(graph, roots, parameters)
+        self.shares = Shares(graph)
         self.clock = describe_clock(item for variables in self._variables.seen.values() for item in variables.items())
 
     def _complete_graph(self, optimizer_ids: Collection[int]) -> tuple[dict[str, Tensor], list[Tensor]]:
@@ -201,6 +206,7 @@ class StateTracker:
             lost[f"{self.describe(key)} (its owner has created something that cannot be copied)"] = kind
         if keys is None:
             self.covered, self.copied_ids = covered, encoder.list_new_ids(object)
+            self.has_copied_data = bool(encoder.list_new_ids(Dataset) or encoder.list_new_ids(Sampler))
         return encoded, lost
 
     def _weigh(self, key: str, kind: Deviation) -> Deviation:
@@ -278,6 +284,7 @@ class StateTracker:
         self.find_changes(is_full=True, is_deep=True)
         current = {key: self._variables.get_value(key) for key in self._variables.changed}
         current |= {key: kinds.copy_items(v) for key, v in graph.by_kind[Kind.CONTAINER].items() if key in entries}
+        current |= {key: array.copy() for key, array in graph.object_arrays.items() if key in entries}
         loaded = [(o, list(o.param_groups)) for o in graph.by_kind[Kind.OBJECT].values() if has_groups(o)]
         for carrier in self._carriers:
             carrier.reset()
@@ -285,13 +292,19 @@ class StateTracker:
         failures: Losses = {}
         list_data_in_use = functools.cache(plain.list_data_in_use)
 
+        def keeps_share(key: str, own: Any, copy: Any) -> bool:
+            if is_kept := self.shares.is_own_share(own, copy):
+                failures[f"{self.describe(key)} (it may depend on the number of ranks)"] = Deviation.CHOSEN
+            return is_kept
+
         def decode(key: str, encoded: Encoded) -> Any:
             value = decoder.decode(key, encoded)
             self._data_keys.update([key] if decoder.has_data else ())
             has_own = key in current or self._find_carrier(key) is self._variables
             if decoder.has_outputs or (decoder.has_data and has_own):
                 own = current[key] if key in current else self._variables.get_value(key)
-                value, omitted = outputs.fill_placeholders(value, own, graph.paths, list_data_in_use)
+                keeps = functools.partial(keeps_share, key)
+                value, omitted = outputs.fill_placeholders(value, own, graph.paths, list_data_in_use, keeps)
                 self.loaded_data.update([key] if decoder.has_data and value is not own else ())
                 if omitted := [part for part in omitted if type(part) is not outputs.Placeholder or part.progress]:
                     is_needed = any(map(outputs.may_affect_training, omitted))
@@ -311,6 +324,7 @@ class StateTracker:
         tracked = {id(new): old for o, groups in loaded for new, old in zip(groups, o.param_groups, strict=False)}
         for optimizer in filter(has_groups, self.roots.get_optimizers()):
             optimizer.param_groups[:] = [tracked.get(id(group), group) for group in optimizer.param_groups]
+        self.shares.note_copies(decoder.list_data())
         on_loaded(decoder.list_tensors())
         self.tensors.accept(constants)
         self._forget_unreachable()

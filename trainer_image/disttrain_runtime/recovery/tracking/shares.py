@@ -1,0 +1,86 @@
+"""Keeps a rank from training on the data of a rank in the old group after a resize.
+
+```python
+share = Subset(dataset, order[rank::world_size])  # A copy has the indices of the process that saved it.
+labelled = Subset(pool, labelled.indices + hardest)  # This is state, and begins equal in any group.
+```
+
+As with what training assigns to a loader, a copy is restored only in place of a value that the resize has not changed.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterable, Iterator
+from contextlib import suppress
+from itertools import islice
+from typing import Any
+from weakref import WeakValueDictionary
+
+import xxhash
+
+from disttrain_contract.credentials import find_credential
+from disttrain_runtime.recovery.tracking import plain
+from disttrain_runtime.recovery.tracking.classes import read_attributes
+from disttrain_runtime.recovery.tracking.credentials import has_secret_name
+from disttrain_runtime.recovery.tracking.graph import ObjectGraph
+from disttrain_runtime.recovery.tracking.kinds import Kind, classify_type, list_values
+
+_MAX_ITEMS = 256
+_MAX_SAMPLED_ITEMS = 8
+_MAX_SAMPLED_DEPTH = 5
+
+
+class Shares:
+    """Tells which of this process's datasets and samplers may depend on the number of ranks.
+
+    Attributes:
+        origins: The result of `digest_sample` for each one of the set-up by its path, as JSON.
+    """
+
+    def __init__(self, graph: ObjectGraph) -> None:
+        self._paths = graph.paths
+        self._origins = {path: digest_sample(value) for path, value in graph.objects.items() if plain.is_data(value)}
+        self.origins = json.dumps(self._origins)
+        self._changed: set[str] | None = None
+        self._copies: WeakValueDictionary[int, Any] = WeakValueDictionary()
+
+    def begin_load(self, origins: str, *, is_resized: bool) -> None:
+        """Prepare for `is_own_share`, given the `origins` of the process that has saved the state."""
+        saved = json.loads(origins).items() if is_resized else None
+        self._changed = None if saved is None else {path for path, each in saved if self._origins.get(path) != each}
+
+    def note_copies(self, values: Iterable[Any]) -> None:
+        """Note the datasets and samplers that a load has created, which a later load may replace."""
+        self._copies.update({id(value): value for value in values})
+
+    def is_own_share(self, own: object, copy: object) -> bool:
+        """Return whether a value that this process has built must stay in place of a copy from another process."""
+        if self._changed is None or not plain.is_data(own) or id(own) in self._copies:
+            return False
+        if (path := self._paths.get(id(own))) is not None:
+            return path in self._changed
+        return digest_sample(own) != digest_sample(copy)  # The script has built it again on its way to the position.
+
+
+def digest_sample(value: Any) -> int:
+    """Return a digest of the sizes and the first items of a value, at a cost that does not grow with its size."""
+    with suppress(Exception):  # A tensor may have no data.
+        return xxhash.xxh3_64_intdigest(repr(list(islice(_list_sample(value, 0), _MAX_ITEMS))).encode())
+    return 1
+
+
+def _list_sample(value: Any, depth: int) -> Iterator[object]:
+    kind = classify_type(type(value))
+    yield value if type(value) in (bool, int, float) else type(value).__name__
+    if type(value) is str:  # It may be a whole corpus.
+        yield () if find_credential(start := value[:_MAX_ITEMS]) else (len(value), start)
+    elif kind in (Kind.TENSOR, Kind.ARRAY):
+        yield tuple(value.shape), value[(slice(2),) * value.ndim].tolist()
+    elif depth < _MAX_SAMPLED_DEPTH:
+        if is_container := kind in (Kind.CONTAINER, Kind.TUPLE):
+            yield len(value)
+        attributes = read_attributes(value).items()
+        public = (item for name, item in attributes if not (name.startswith("_") or has_secret_name([name])))
+        for item in islice(list_values(value) if is_container else public, _MAX_SAMPLED_ITEMS):
+            yield from _list_sample(item, depth + 1)
