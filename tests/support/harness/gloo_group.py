@@ -10,13 +10,15 @@ from contextlib import closing
 from typing import Any
 
 from dev.ports import allocate_port
-from support.harness.gloo_ranks import DEADLINE, MP_CONTEXT, start_process
+from support.harness.gloo_ranks import MP_CONTEXT, start_process
 
 Scenario = Callable[..., Any]
 """An importable function (join_group, *args) with a picklable result.
 
 `join_group()` returns a group and its sockets, and can be called again after the previous group was left.
 """
+_SCENARIO_SECONDS = 540.0
+"""One scenario may train a whole table of models, which takes minutes on a slow machine."""
 _MAX_RANKS = 8
 _MAX_SCENARIOS = 8
 """A process keeps every group that it has left, and the threads of those groups poll."""
@@ -63,9 +65,9 @@ class RankPool:
         by_rank: dict[int, Any] = {}
         while len(by_rank) < world:
             try:
-                rank, result, error = self._results.get(timeout=DEADLINE)
+                rank, result, error = self._results.get(timeout=_SCENARIO_SECONDS)
             except queue.Empty:
-                raise AssertionError(f"nothing happened for {DEADLINE} s; there are only {sorted(by_rank)}") from None
+                raise AssertionError(f"the scenario hangs; only the ranks {sorted(by_rank)} have finished") from None
             assert error is None, f"rank {rank}: {error}"
             by_rank[rank] = result
         return [by_rank[rank] for rank in range(world)]

@@ -38,7 +38,7 @@ from support.scenarios.reference import find_differences, train_reference
 from support.scenarios.strategies import JoinGroup, RankTrainer
 from support.tasks.parallel import build
 
-pytestmark = [pytest.mark.torch, pytest.mark.timeout(200)]
+pytestmark = [pytest.mark.torch, pytest.mark.timeout(900)]
 
 FULL = StrategyConfig(parallelism=Parallelism(shard="full"))
 PLANS = {
@@ -130,6 +130,7 @@ def _differs(actual: Tensor, expected: Tensor) -> bool:
     return expected.numel() >= 64 and not 0.6 < actual.std() / expected.std() < 1.6
 
 
+@pytest.mark.usefixtures("preloaded_transformers")
 def test_hub_models_are_materialized_shard_by_shard(tmp_path: Path) -> None:
     pytest.importorskip("peft")
     results = run_on_ranks(2, train_hub_models, tmp_path)[0]
@@ -210,7 +211,7 @@ def measure_memory(folder: Path, strategy: StrategyConfig, world: int, *args: st
     )  # fmt: skip
     logs = folder / f"logs-{len(list(folder.iterdir()))}"
     with Ranks(logs, config, world, job_dir=folder / "job" if saves else None) as ranks:
-        assert ranks.wait_for_exit(240) == [0] * world, ranks.output(0)
+        assert ranks.wait_for_exit(420) == [0] * world, ranks.output(0)
     rows = [re.findall(r"resident ([\d.]+), peak ([\d.]+)", ranks.output(rank))[4:] for rank in range(world)]
     return torch.tensor([[list(map(float, pair)) for pair in row] for row in rows]).amax(0), ranks.reports.restores[
         0

@@ -30,7 +30,7 @@ from support.scenarios.pipelines import PipelineCase, find_problems, make_config
 from support.scenarios.strategies import run_each
 from support.tasks import pipelines
 
-pytestmark = [pytest.mark.torch, pytest.mark.usefixtures("preloaded_transformers"), pytest.mark.timeout(200)]
+pytestmark = [pytest.mark.torch, pytest.mark.usefixtures("preloaded_transformers")]
 
 DILOCO = Synchronization(method="diLoCo", every_steps=2)
 

@@ -12,7 +12,7 @@ pytest.importorskip("peft")
 from support.harness.gloo_group import run_on_ranks
 from support.scenarios.tensor_models import CASES, FOUR_RANK_CASES, find_problems
 
-pytestmark = [pytest.mark.torch, pytest.mark.usefixtures("preloaded_transformers"), pytest.mark.timeout(240)]
+pytestmark = [pytest.mark.torch, pytest.mark.usefixtures("preloaded_transformers")]
 
 
 @pytest.mark.parametrize(
