@@ -20,10 +20,11 @@ UPDATING = "Updating"
 """The reason of Running, and the state, from an update until the ranks have started again."""
 _PROBLEM_REASONS = frozenset({"MayHaveStartedOver"})
 """These reasons are problems although their condition is not False."""
+PREPARING = "Preparing"
 UPLOADING, UPLOAD_BLOCKED = "Uploading", "UploadBlocked"
 """The reasons of WorkersReady, and the states, of a job whose program has finished and whose outputs are not stored."""
 _ORDINARY_WAITS = frozenset(
-    {"Queued", "WaitingForWorkers", "WaitingForVolume", "Preparing", UPLOADING, "Stopped", "Suspended", "Finished"}
+    {"Queued", "WaitingForWorkers", "WaitingForVolume", PREPARING, UPLOADING, "Stopped", "Suspended", "Finished"}
 )
 
 

@@ -15,7 +15,15 @@ from disttrain_contract.labels import KEEP_CLAIM
 from disttrain_contract.names import UPLOAD_INDEX
 from disttrain_operator.core import timing
 from disttrain_operator.core.actions import Action, DeleteJob, DeletePod, Plan, StopPod
-from disttrain_operator.core.conditions import ConditionType, WarningType, find, is_true
+from disttrain_operator.core.conditions import (
+    PREPARING,
+    UPLOAD_BLOCKED,
+    UPLOADING,
+    ConditionType,
+    WarningType,
+    find,
+    is_true,
+)
 from disttrain_operator.core.lifecycle import result
 from disttrain_operator.core.model import CleanPodPolicy, Job, ObservedJob, Pod, Recovery, Spec, Status
 from disttrain_operator.core.reporting.status import (
@@ -39,6 +47,8 @@ _ERROR_REASONS = frozenset({"ProgramError", "NoProgress", "BudgetExhausted", "Up
 """A status that an earlier release has stored has NoProgress in the place of ProgramError."""
 _OWN_ADVICE = frozenset({FailureClass.INEXACT, FailureClass.RUN_CHANGED, FailureClass.LAUNCH})
 """The failures whose message says what to do, which is not just to continue."""
+_ACTIVITIES = frozenset({PREPARING, UPLOADING, UPLOAD_BLOCKED})
+"""The reasons of WorkersReady that describe work in progress, which ends with the job."""
 _STOP_REASON = "the job has finished"
 
 
@@ -89,7 +99,10 @@ def _complete(observed: ObservedJob, status: Status, now: datetime, message: str
     was_running = is_true(status.conditions, ConditionType.RUNNING)
     for kind in (ConditionType.RUNNING, ConditionType.WORKERS_READY):
         current = find(status.conditions, kind)
-        if current is None or (kind is ConditionType.WORKERS_READY and current.status == "False" and not was_running):
+        if current is None:
+            continue
+        never_ready = kind is ConditionType.WORKERS_READY and current.status == "False" and not was_running
+        if never_ready and current.reason not in _ACTIVITIES:
             continue  # It says why the workers could not start.
         status = set_job_condition(observed, status, kind, False, "Finished", _STOP_REASON, now)
     status = replace(status, completion_time=now, restart_after=None, replacement=None)

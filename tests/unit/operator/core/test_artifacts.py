@@ -117,6 +117,7 @@ def test_job_succeeds_only_when_its_outputs_are_stored(uploading):
     assert ["the bucket is full" in event.message for event in blocked.events if event.warning] == [True]
     status = plan(blocked.status, dead(UPLOAD_INDEX, 0, "Completed")).status
     assert (status.state, status.outputs) == ("Succeeded", (OutputState("model", URI, stored=True),))
+    assert [each.reason for each in status.conditions if each.type == ConditionType.WORKERS_READY] == ["Finished"]
 
 
 def test_diverged_model_is_not_published():
