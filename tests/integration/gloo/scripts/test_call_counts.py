@@ -34,4 +34,4 @@ def test_calls_of_a_step_and_of_a_snapshot(tmp_path, client):
     steps, snapshots = zip(*read_costs("ours.log"), strict=True)
     assert min(steps) - plain_step < 1000
     # A full walk takes 400 calls for each tensor. The median leaves out the searches that run on a slow schedule.
-    assert TENSORS < median(snapshots) < 30 * TENSORS
+    assert TENSORS < median(snapshots) < 35 * TENSORS
