@@ -106,7 +106,7 @@ class Output(_Artifact):
     overwrite: bool | None = Field(
         None,
         description="Allows a prefix that already has other files, and replaces those of the same name. No file is "
-        "deleted.",
+        "deleted, so older weights of another name beside the new ones block the upload.",
     )
 
 

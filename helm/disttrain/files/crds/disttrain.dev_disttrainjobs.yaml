@@ -677,7 +677,7 @@ spec:
                     overwrite:
                       type: boolean
                       description: Allows a prefix that already has other files, and replaces those of the same name. No file
-                        is deleted.
+                        is deleted, so older weights of another name beside the new ones block the upload.
               entrypoint:
                 maxLength: 512
                 pattern: ^[A-Za-z_][\w.]*:[A-Za-z_]\w*$

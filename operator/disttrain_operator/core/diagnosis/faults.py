@@ -61,6 +61,8 @@ _SUSPICIOUS_CLASSES = frozenset({
     FailureClass.NON_FINITE,
 })  # fmt: skip
 """How bad hardware, a bad driver or a bad mount appears from inside a pod."""
+_OUTAGE_CLASSES = frozenset({FailureClass.OUTAGE, FailureClass.SOURCE, FailureClass.INPUT})
+"""The last two are retried only if a new pod is refused what the job's earlier pods have fetched."""
 _COMPUTE_CLASSES = frozenset({FailureClass.DEVICE, FailureClass.NON_FINITE, FailureClass.DIVERGENCE})
 """Faults that are far more likely to come from a node's device than from a pod, a service or one rank's duties."""
 _VARIABLE_TEXT = re.compile(
@@ -267,7 +269,7 @@ def count_outage_retries(status: Status, current: Occurrence, now: datetime) -> 
 
 
 def _is_outage(occurrence: Occurrence) -> bool:
-    return occurrence.failure_class is FailureClass.OUTAGE or occurrence.symptom is Symptom.CUT_LINK
+    return occurrence.failure_class in _OUTAGE_CLASSES or occurrence.symptom is Symptom.CUT_LINK
 
 
 def _can_leave_node(observed: ObservedJob, current: Occurrence) -> bool:

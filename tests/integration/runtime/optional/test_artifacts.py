@@ -245,6 +245,10 @@ def test_links_to_other_files_of_the_job_and_to_inputs_are_followed(claim, monke
         ({"config.json": b"[]"}, False, "already has other files, such as config.json"),
         ({"old.bin": b"1"}, False, "already has other files, such as old.bin"),
         ({"config.json": b"[]", "old.bin": b"1"}, True, None),
+        ({"model.safetensors": b"1"}, True, "does not replace, such as model.safetensors"),
+        ({"adapter_model.safetensors": b"1", "model.bin": b"1"}, True, "such as adapter_model.safetensors"),
+        ({"model-00001-of-00002.safetensors": b"1"}, True, "weights that this output does not replace"),
+        ({"model.bin": b"1", "v1/model.safetensors": b"1"}, True, None),
         ({upload.LOCK: b"team/b"}, True, "job team/b is uploading"),
     ],
 )
@@ -256,8 +260,28 @@ def test_upload_replaces_nothing_unasked(claim, existing, overwrite, message):
     claim.put("out", existing)
     artifact = Artifact(name="model", uri=OUT.uri, path="out", overwrite=overwrite)
     with pytest.raises(TransferError, match=message) if message else nullcontext():
-        upload.upload(artifact, folder, "team/a", print)
+        upload.upload(artifact, folder, "team/a", print, {})
     assert claim.get("out") == (existing if message else existing | files)
+
+
+def test_stored_adapter_names_the_commit_of_its_base_model(claim, monkeypatch):
+    monkeypatch.setattr(outputs, "is_local_run", lambda: True)
+    commit = claim.hub.commit("team/model", {"config.json": b"{}"})
+    run = {"inputs": (HUB,), "outputs": (OUT,)}
+    claim.prepare(**run)
+    claim.hub.commit("team/model", {"config.json": b"[]"})
+    worker, variables = claim.describe_pod("a", "upload", **run)
+    config = {"base_model_name_or_path": f"{variables[env.INPUTS_DIR]}/base/", "revision": None, "r": 8}
+    others = {"a": b'{"base_model_name_or_path": "team/other"}', "b": b'{"base_model_name_or_path": null}', "c": b"?"}
+    files = {f"{name}/adapter_config.json": data for name, data in others.items()}
+    for name, data in (files | {"adapter_config.json": json.dumps(config).encode()}).items():
+        (path := claim.folder / "claim/a/out" / name).parent.mkdir(parents=True, exist_ok=True)
+        path.write_bytes(data)
+    for _ in range(2):  # A later pod must recognize the stored file as its own.
+        outputs.upload_outputs(worker, variables, claim.activities.append)
+    stored = claim.get("out")
+    named = json.loads(stored.pop("adapter_config.json"))
+    assert (named, stored) == ({"base_model_name_or_path": "team/model", "revision": commit, "r": 8}, files)
 
 
 def test_upload_is_verified(claim):
@@ -269,5 +293,5 @@ def test_upload_is_verified(claim):
     (claim.folder / "out").mkdir()
     (claim.folder / "out/model.bin").write_text("weights")
     with pytest.raises(TransferError, match=r"model\.bin has other contents in the bucket"):
-        upload.upload(OUT, claim.folder / "out", "team/a", print)
+        upload.upload(OUT, claim.folder / "out", "team/a", print, {})
     assert claim.get("out") == {}

@@ -53,7 +53,7 @@ def _run(request: Mapping[str, Any]) -> str:
         case "check":
             check_unused(artifact, may_have_files=request["may_have_files"])
         case "upload":
-            upload(artifact, Path(request["folder"]), request["owner"], _print)
+            upload(artifact, Path(request["folder"]), request["owner"], _print, request["bases"])
         case action:
             raise ValueError(f"{action!r} is not an action of a transfer")
     return ""

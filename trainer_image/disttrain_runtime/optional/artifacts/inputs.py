@@ -20,7 +20,7 @@ from pathlib import Path
 
 from disttrain_contract import env, paths
 from disttrain_contract.agent_protocol import Preparation
-from disttrain_contract.artifacts import Artifact, InputVersion
+from disttrain_contract.artifacts import HUB_SCHEME, Artifact, InputVersion
 from disttrain_contract.env import ResumePolicy, WorkerEnv
 from disttrain_runtime.agent.launching.launch import get_job_directory
 from disttrain_runtime.agent.preparation.errors import InputError, OutputError
@@ -55,10 +55,7 @@ def prepare_artifacts(
     preparer = _Preparer(worker, environment, report)
     for artifact in worker.run.outputs:
         preparer.keep_first(f"output-{artifact.name}", partial(preparer.check_output, artifact))
-    listings = {
-        artifact: Listing.decode(preparer.keep_first(f"input-{artifact.name}", partial(preparer.list_input, artifact)))
-        for artifact in worker.run.inputs
-    }
+    listings = {artifact: preparer.find_listing(artifact) for artifact in worker.run.inputs}
     versions = [_describe_version(artifact, listing) for artifact, listing in listings.items()]
     variables = {}
     if versions:
@@ -68,6 +65,21 @@ def prepare_artifacts(
     for (artifact, listing), version in zip(listings.items(), versions, strict=True):
         preparer.fetch_input(artifact, listing, version.digest)
     return result
+
+
+def describe_hub_models(
+    worker: WorkerEnv, environment: Mapping[str, str], report: Callable[[Preparation], None]
+) -> dict[str, dict[str, str]]:
+    """Return how peft would name each model from the Hub at the job's commit, by the folder of that input."""
+    preparer = _Preparer(worker, environment, report)
+    return {
+        str(Path(environment[env.INPUTS_DIR], artifact.name)): {
+            "base_model_name_or_path": artifact.uri.removeprefix(HUB_SCHEME),
+            "revision": preparer.find_listing(artifact).commit,
+        }
+        for artifact in worker.run.inputs
+        if artifact.is_on_hub and not artifact.uri.startswith(f"{HUB_SCHEME}datasets/")
+    }
 
 
 def _describe_version(artifact: Artifact, listing: Listing) -> InputVersion:
@@ -111,7 +123,11 @@ class _Preparer:
             raise OutputError(f"output {artifact.name} could not be stored, so nothing was trained: {error}") from None
         return "checked"
 
-    def list_input(self, artifact: Artifact) -> str:
+    def find_listing(self, artifact: Artifact) -> Listing:
+        """Return the version of an input that the job's first pod has listed."""
+        return Listing.decode(self.keep_first(f"input-{artifact.name}", partial(self._list_input, artifact)))
+
+    def _list_input(self, artifact: Artifact) -> str:
         with _explain_failure(artifact):
             return self._transfer("list", artifact, f"listing input {artifact.name}")
 

@@ -21,11 +21,11 @@ from disttrain_contract.checkpoint_files import STATIC_PREFIX, StoredCheckpoint,
 from disttrain_contract.env import WorkerEnv
 from disttrain_contract.export import PLAN_FILE, list_task_files
 from disttrain_runtime.agent.launching.launch import get_job_directory
-from disttrain_runtime.agent.preparation.errors import InputError, OutputError
+from disttrain_runtime.agent.preparation.errors import OutputError, PreparationError
 from disttrain_runtime.checkpoint.remote.listing import StoredFile
 from disttrain_runtime.checkpoint.remote.store import Store, StoreError, connect
 from disttrain_runtime.optional.artifacts.files import TransferError, check_paths, run_in_threads
-from disttrain_runtime.optional.artifacts.inputs import prepare_artifacts
+from disttrain_runtime.optional.artifacts.inputs import describe_hub_models, prepare_artifacts
 from disttrain_runtime.optional.artifacts.process import run_transfer
 from disttrain_runtime.optional.artifacts.upload import CONCURRENT_FILES
 from disttrain_runtime.optional.bucket.view import list_job_files
@@ -47,7 +47,7 @@ def upload_outputs(worker: WorkerEnv, environment: Mapping[str, str], report: Ca
                 _upload(worker, artifact, environment, report)
                 remaining.remove(artifact)
                 report(Preparation(activity=f"output {artifact.name} is stored in {artifact.uri} and verified"))
-            except (TransferError, InputError, StoreError, OSError, ValueError) as error:
+            except (TransferError, PreparationError, StoreError, OSError, ValueError) as error:
                 errors.append(f"cannot store output {artifact.name}: {error}")
         if not errors:
             return
@@ -78,7 +78,9 @@ def _upload(
         report(Preparation(activity=f"uploading output {artifact.name} to {artifact.uri}: {text}"))
 
     owner = f"{worker.namespace}/{worker.job}"
-    run_transfer("upload", artifact, environment, report_progress, folder=str(job_dir / folder), owner=owner)
+    bases = describe_hub_models(worker, environment, report)
+    arguments = {"folder": str(job_dir / folder), "owner": owner, "bases": bases}
+    run_transfer("upload", artifact, environment, report_progress, **arguments)
 
 
 def _needs_inputs(folder: Path, environment: Mapping[str, str]) -> bool:

@@ -1,16 +1,19 @@
 """Stores a folder or an exported model below a prefix in a bucket, and reads each file back to verify it.
 
 A file that is already there with the same contents is kept, so an upload can be repeated. Without `overwrite`, any
-other file below the prefix refuses the upload before it writes one.
+other file below the prefix refuses the upload before it writes one. With it, only the weights of another model do.
 """
 
 from __future__ import annotations
 
 import hashlib
+import json
+import os
+import re
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from functools import partial
-from pathlib import Path
+from pathlib import Path, PurePosixPath
 
 from disttrain_contract.artifacts import Artifact
 from disttrain_contract.checkpoint_files import StoredCheckpoint
@@ -29,6 +32,9 @@ LOCK = ".disttrain-upload"
 """The object that names the job whose upload is in progress."""
 CONCURRENT_FILES = 8
 _TEMPORARY_PREFIXES = (".disttrain-", ".nfs")
+_WEIGHTS = re.compile(r"(adapter_|(diffusion_)?pytorch_)?model(-\d+-of-\d+)?\.(safetensors|bin)")
+"""The files among which `from_pretrained` chooses by their names, and not by their age."""
+_ADAPTER_CONFIG = "adapter_config.json"
 
 
 def check_unused(artifact: Artifact, *, may_have_files: bool) -> None:
@@ -38,7 +44,9 @@ def check_unused(artifact: Artifact, *, may_have_files: bool) -> None:
         raise _describe_conflict(artifact, name)
 
 
-def upload(artifact: Artifact, folder: Path, owner: str, report: Callable[[str], None]) -> None:
+def upload(
+    artifact: Artifact, folder: Path, owner: str, report: Callable[[str], None], bases: Mapping[str, Mapping[str, str]]
+) -> None:
     """Store and verify an output. Raises TransferError, StoreError, or OSError if the volume fails.
 
     Args:
@@ -46,6 +54,7 @@ def upload(artifact: Artifact, folder: Path, owner: str, report: Callable[[str],
         folder: Its folder or, for an exported model, that of the checkpoint.
         owner: The namespace and the name of the job.
         report: Receives the progress.
+        bases: For the folder of each input from the Hub, the fields that name it in an adapter's configuration.
     """
     found = dict(_list_folder(folder, "")) if artifact.path else _list_model(folder)
     files = {name: file for name, file in found.items() if is_selected(artifact, name)}
@@ -55,6 +64,7 @@ def upload(artifact: Artifact, folder: Path, owner: str, report: Callable[[str],
             "the job's directory. A job with spec.source saves its relative paths below work/"
         )
     check_paths(list(files))
+    files |= {name: _name_base(files[name], bases) for name in files if PurePosixPath(name).name == _ADAPTER_CONFIG}
     store = connect(artifact.uri)
     progress = ProgressCounter(report, sum(file.size for file in files.values()))
 
@@ -80,6 +90,17 @@ def upload(artifact: Artifact, folder: Path, owner: str, report: Callable[[str],
         run_in_threads(send, sorted(files.keys() - stored), CONCURRENT_FILES if artifact.path else 1)
 
 
+def _name_base(file: ExportedFile, bases: Mapping[str, Mapping[str, str]]) -> ExportedFile:
+    """Return an adapter's configuration with the origin of its base model, whose folder exists only in this job."""
+    try:
+        config = json.loads(b"".join(file.read()))
+        config |= bases[os.path.normpath(config["base_model_name_or_path"])]
+    except (ValueError, KeyError, TypeError):  # It names another model, or is no file of peft.
+        return file
+    data = json.dumps(config, indent=2, sort_keys=True).encode()
+    return ExportedFile(len(data), lambda: iter([data]))
+
+
 def _find_stored(store: Store, artifact: Artifact, files: Mapping[str, ExportedFile]) -> Collection[str]:
     """Return the files that the bucket already has. Raises TransferError if it has others that must stay."""
     stored: set[str] = set()
@@ -93,7 +114,22 @@ def _find_stored(store: Store, artifact: Artifact, files: Mapping[str, ExportedF
     # An empty object may stand for a folder.
     names = [name for name, size, _ in store.list_versions() if name != LOCK and (size or name in files)]
     run_in_threads(compare, names, CONCURRENT_FILES if artifact.path else 1)
+    if stale := _list_stale_weights(names, files):
+        raise TransferError(
+            f"{artifact.uri} has weights that this output does not replace, such as {stale[0]}, and "
+            "from_pretrained could load them instead of the new ones. Delete them, or choose another storageUri"
+        )
     return stored
+
+
+def _list_stale_weights(existing: Iterable[str], new: Collection[str]) -> list[str]:
+    """Return the weights files that would remain in a folder that gets new ones."""
+
+    def select(names: Iterable[str]) -> list[PurePosixPath]:
+        return [path for path in map(PurePosixPath, names) if _WEIGHTS.fullmatch(path.name)]
+
+    folders = {path.parent for path in select(new)}
+    return sorted(str(path) for path in select(existing) if path.parent in folders and str(path) not in new)
 
 
 def _describe_conflict(artifact: Artifact, name: str) -> TransferError:

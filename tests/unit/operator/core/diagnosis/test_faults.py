@@ -245,14 +245,16 @@ def test_end_of_outage_blames_no_node() -> None:
     assert (job.recovery.verdict, job.list_evidence()) == ("Transient", [])
 
 
-def test_outage_is_retried_for_an_hour_outside_the_budget() -> None:
-    job = LoopJob(max_failures=0)
+@pytest.mark.parametrize("kind", [FailureClass.OUTAGE, FailureClass.INPUT, FailureClass.SOURCE])
+def test_outage_is_retried_for_an_hour_outside_the_budget(kind: FailureClass) -> None:
+    job = LoopJob(max_failures=0, is_remote_only=kind is not FailureClass.OUTAGE)
+    job.report(30)
     for _ in range(30):
-        job.crash(30, FailureClass.OUTAGE, on_both=True)
+        job.crash(30, kind, on_both=kind is FailureClass.OUTAGE)
         job.seconds += 60
     assert (job.status.state, job.status.attempts) == ("Restarting", 0)
     job.seconds += 1800
-    assert condition(job.crash(30, FailureClass.OUTAGE), ConditionType.FAILED).reason == "BudgetExhausted"
+    assert condition(job.crash(30, kind), ConditionType.FAILED).reason == "BudgetExhausted"
 
 
 @pytest.mark.parametrize(("has_peer_waited", "evidence"), [(True, "Confirmed"), (False, "Left")])
