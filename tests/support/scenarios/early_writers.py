@@ -27,7 +27,7 @@ from disttrain_runtime.rank.checks import RecoveryChecks
 from disttrain_runtime.rank.heartbeat import Heartbeat
 from disttrain_runtime.recovery.checks.review import Reviewer
 from disttrain_runtime.recovery.client import Capture
-from disttrain_runtime.recovery.snapshots import deferred, snapshots, state_file
+from disttrain_runtime.recovery.snapshots import deferred, schedule, snapshots, state_file, taker
 from disttrain_runtime.recovery.snapshots.background import BackgroundCopy
 from disttrain_runtime.recovery.snapshots.pod import PodMemory
 from disttrain_runtime.recovery.snapshots.saved import CHECKSUMS_KEY
@@ -128,6 +128,7 @@ class Rank:
         self.points = sync.SyncPoints(
             runtime, group, checkpoints, self.snapshots, Unused(is_reading=False), reviewer, status, Unused()
         )
+        self.taker = self.points._taker
         client = Unused(
             capture=lambda: Capture(position={}, state=export_weights(model)),
             list_weights=lambda: list(model.parameters()),
@@ -170,7 +171,7 @@ def open_rank(device: torch.device, *, fetch_bytes: int = 64 * 1024) -> Iterator
     fetch, note_chunk = deferred.DeferredState.fetch, BackgroundCopy.note_chunk
     release, wait = BackgroundCopy.release, BackgroundCopy._wait
     replacements = [
-        (snapshots, "MIN_BACKGROUND_BYTES", 0),
+        (taker, "MIN_BACKGROUND_BYTES", 0),
         (state_file, "_FETCH_BYTES", fetch_bytes),
         (sync, "FIRST_REVIEWS", (1,)),
         (
@@ -358,11 +359,11 @@ def count_outcomes(writer: Callable[[Rank], Iterator[None]], device: torch.devic
             rank.train()
             rank.sync(is_blocking=True)
             expected, step = rank.read_snapshot(), rank.points.step
-            rank.snapshots._selector.clear_exclusions()
-            rank.snapshots._mode = snapshots.CopyMode()
-            rank.snapshots._costs = snapshots.CostMeter()  # The gate makes each copy seem slow.
+            rank.taker._selector.clear_exclusions()
+            rank.snapshots.schedule.mode = schedule.CopyMode()
+            rank.snapshots.schedule.costs = schedule.CostMeter()  # The gate makes each copy seem slow.
             rank.sync()
-            assert rank.snapshots._copy is not None, "the snapshot has blocked"
+            assert rank.snapshots.copy is not None, "the snapshot has blocked"
             changes = writer(rank)
             for point in points:
                 rank.gate.advance(point)

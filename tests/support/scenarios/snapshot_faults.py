@@ -27,7 +27,7 @@ from disttrain_runtime.checkpoint.memory_file import FILES_PER_RANK, LABEL_BYTES
 from disttrain_runtime.distributed.linked_group import LinkedGroup
 from disttrain_runtime.errors import PeerGoneError, PeerStoppedError, TrainingStopped
 from disttrain_runtime.rank.heartbeat import Heartbeat
-from disttrain_runtime.recovery.snapshots import placement, snapshots, state_file
+from disttrain_runtime.recovery.snapshots import budget, placement, schedule, state_file, taker
 from disttrain_runtime.recovery.snapshots.pod import PodMemory
 from disttrain_runtime.recovery.snapshots.snapshots import Snapshots
 from disttrain_runtime.recovery.sync import points as sync
@@ -289,7 +289,7 @@ class _Incarnation:
                 for name, value in layout.build_state(group.rank, points.step).items():
                     live[name].copy_(value + (group.rank if points.step in job.unequal_steps and name == "a" else 0))
                 points.run(script_saves=False, is_last=False)
-                job.background_steps += [points.step] if own._copy is not None and group.is_rank_zero else []
+                job.background_steps += [points.step] if own.copy is not None and group.is_rank_zero else []
             own.wait()
         finally:
             own.abandon_copy()
@@ -304,10 +304,10 @@ def open_job(layout: Layout, generations: int = 2, link_seconds: float = 0.0) ->
     with ExitStack() as stack:
         stack.callback(lambda: [os.close(fd) for fd in itertools.chain(*job.files)])
         stack.enter_context(patch.object(placement, "SMALL_PART_BYTES", LIMIT))
-        stack.enter_context(patch.object(snapshots, "read_memory_limits", lambda _: limits))
+        stack.enter_context(patch.object(budget, "read_memory_limits", lambda _: limits))
         stack.enter_context(patch.object(Heartbeat, "read_anonymous_peak", lambda _: 1, create=True))
-        stack.enter_context(patch.object(snapshots, "MIN_BACKGROUND_BYTES", 0 if layout.overlaps else math.inf))
-        stack.enter_context(patch.object(snapshots.SnapshotHistory, "is_blocking_cheaper", False))
+        stack.enter_context(patch.object(taker, "MIN_BACKGROUND_BYTES", 0 if layout.overlaps else math.inf))
+        stack.enter_context(patch.object(schedule.SnapshotHistory, "is_blocking_cheaper", False))
         stack.enter_context(patch.object(sync, "FIRST_REVIEWS", (1,)))
         job.run(2)
         yield job

@@ -112,8 +112,8 @@ def _take_walked_snapshot(rank: Rank) -> None:
         (model_plan, "_follows_tables", lambda *_: False),
         (optimizers, "read_state_values", lambda *_: None),
         (rank.state.optimizers, "_plan", None),
-        (rank.snapshots, "_packing_plans", {}),
-        (rank.snapshots._writer, "_packing_plans", defaultdict(dict)),
+        (rank.taker, "_packing_plans", {}),
+        (rank.taker._writer, "_packing_plans", defaultdict(dict)),
     ]
     with ExitStack() as stack:
         for replacement in replacements:

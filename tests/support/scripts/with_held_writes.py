@@ -17,7 +17,7 @@ import time
 
 from disttrain_runtime.checkpoint import deferred_files
 from disttrain_runtime.rank.heartbeat import STEP_LISTENERS
-from disttrain_runtime.recovery.snapshots import snapshots
+from disttrain_runtime.recovery.snapshots import taker
 from disttrain_runtime.recovery.sync import points as sync
 
 MODE = sys.argv[1]
@@ -64,8 +64,8 @@ def start_snapshot(points, *, is_for_save=False):
 
 
 real_start, sync.SyncPoints._start_snapshot = sync.SyncPoints._start_snapshot, start_snapshot
-is_intact = snapshots._is_copy_intact
-snapshots._is_copy_intact = lambda *arguments: not has_fault("discard now") and is_intact(*arguments)
+is_intact = taker._is_copy_intact
+taker._is_copy_intact = lambda *arguments: not has_fault("discard now") and is_intact(*arguments)
 if MODE == "small":
     deferred_files.MIN_DEFERRED_BYTES = 0
 sync.CALL_LISTENERS.append(calls.append)

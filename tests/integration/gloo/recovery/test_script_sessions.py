@@ -52,7 +52,7 @@ def test_synchronous_checkpoint_is_committed_before_next_step(tmp_path):
 
 
 def test_requested_large_snapshot_is_taken_despite_fixed_interval(tmp_path):
-    large = "from disttrain_runtime.recovery.snapshots import snapshots\nsnapshots._BACKGROUND_ALLOCATION_BYTES = 0\n"
+    large = "from disttrain_runtime.recovery.snapshots import taker\ntaker._BACKGROUND_ALLOCATION_BYTES = 0\n"
     source = before_steps("if step == 1: self.session.request_save(is_snapshot_enough=True)")
     job = create_job(tmp_path, large + source, snapshot_every_steps=100)
     assert job.run(failures=1).restores == ["memory 2"]

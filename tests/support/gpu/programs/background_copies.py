@@ -8,7 +8,7 @@ from unittest.mock import patch
 
 import torch
 
-from disttrain_runtime.recovery.snapshots import deferred, snapshots, state_file
+from disttrain_runtime.recovery.snapshots import deferred, schedule, state_file
 from disttrain_runtime.serialization.host_copy import HostCopy
 from support.scenarios import early_writers
 from support.scenarios.early_writers import MOMENTS, WRITERS, Counts, count_outcomes, open_rank
@@ -114,7 +114,7 @@ def check_pause():
     matrix = torch.randn(4096, 4096, device=DEVICE)
     with patch.object(early_writers, "ROWS", 830_000), open_rank(DEVICE, fetch_bytes=state_file._FETCH_BYTES) as rank:
         for is_blocking in (True, False) * 6:
-            rank.snapshots._costs = snapshots.CostMeter()
+            rank.snapshots.schedule.costs = schedule.CostMeter()
             torch.cuda.synchronize()
             began = time.monotonic()
             rank.sync(is_blocking=is_blocking)
@@ -123,7 +123,7 @@ def check_pause():
             while time.monotonic() < began + pause + 0.5:
                 (matrix @ matrix).sum().item()
             rank.train()
-            pauses[is_blocking].append(pause + (0 if is_blocking else rank.snapshots._copy.waited_seconds))
+            pauses[is_blocking].append(pause + (0 if is_blocking else rank.snapshots.copy.waited_seconds))
             rank.snapshots.finish_copy()
             assert rank.snapshots.latest.step == rank.points.step
     blocking, background = (statistics.median(pauses[each][1:]) for each in (True, False))

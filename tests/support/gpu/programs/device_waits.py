@@ -21,7 +21,7 @@ from torch import Tensor, nn
 from torch.utils.data import DataLoader, TensorDataset
 
 from disttrain_runtime import Task, ignore_state, log_metrics
-from disttrain_runtime.recovery.snapshots.snapshots import Snapshots
+from disttrain_runtime.recovery.snapshots.taker import SnapshotTaker
 
 BATCH_SIZE = 4
 _counts: list[Counter[str]] = []
@@ -144,13 +144,13 @@ def build_task(steps: int, folder: str) -> Task:
 def _start_recording() -> None:
     ignore_state(_counts)
     ignore_state(_snapshots)
-    take = Snapshots.take_blocking
+    take = SnapshotTaker.take_blocking
 
-    def record_and_take(self: Snapshots, client: Any, step: int, *args: Any, **kwargs: Any) -> None:
+    def record_and_take(self: SnapshotTaker, client: Any, step: int, *args: Any, **kwargs: Any) -> None:
         _snapshots.append(step)
         take(self, client, step, *args, **kwargs)
 
-    Snapshots.take_blocking = record_and_take  # type: ignore[method-assign]
+    SnapshotTaker.take_blocking = record_and_take  # type: ignore[method-assign]
 
 
 def _write_waits(steps: int, folder: str) -> None:

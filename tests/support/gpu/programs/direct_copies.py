@@ -8,7 +8,7 @@ from unittest.mock import patch
 
 import torch
 
-from disttrain_runtime.recovery.snapshots import allocation, deferred, pinned_file, snapshots
+from disttrain_runtime.recovery.snapshots import allocation, deferred, pinned_file, taker
 from disttrain_runtime.recovery.snapshots.pinned_file import PinnedFile
 from disttrain_runtime.recovery.snapshots.state_file import StateFile
 from disttrain_runtime.serialization.packed import PackedState
@@ -100,7 +100,7 @@ def check_stream_waits_instead_of_the_host():
         weight = rank.model.embedding.weight.detach().cpu()
         rank.sync()
         rank.train()  # This would wait for `arrived` if the host had to.
-        assert len(rank.snapshots._copy._stream_waits) == 1
+        assert len(rank.snapshots.copy._stream_waits) == 1
         arrived.set()
         rank.gate.advance(LAST)
         rank.snapshots.finish_copy()
@@ -109,13 +109,13 @@ def check_stream_waits_instead_of_the_host():
 
 
 def check_second_generation_is_registered_in_advance():
-    with patch.object(snapshots, "_BACKGROUND_ALLOCATION_BYTES", 0), open_rank(DEVICE) as rank:
+    with patch.object(taker, "_BACKGROUND_ALLOCATION_BYTES", 0), open_rank(DEVICE) as rank:
         rank.snapshots._wait_for_allocation()
-        pinned = rank.snapshots._memory.pinned_bytes
+        pinned = rank.snapshots.memory.pinned_bytes
         rank.train()
         rank.sync()
         rank.snapshots.finish_copy()
-        assert rank.snapshots.latest.step == 2 and rank.snapshots._memory.pinned_bytes == pinned > 0
+        assert rank.snapshots.latest.step == 2 and rank.snapshots.memory.pinned_bytes == pinned > 0
 
 
 def check_capture_ends_the_registration():

@@ -12,7 +12,7 @@ import torch.distributed as dist
 from torch import nn
 
 from disttrain_runtime import protect
-from disttrain_runtime.recovery.snapshots import snapshots
+from disttrain_runtime.recovery.snapshots import taker
 from disttrain_runtime.recovery.snapshots.deferred import DeferredState
 from disttrain_runtime.recovery.snapshots.schedule import SnapshotHistory
 from support.gpu.programs.common import print_start
@@ -20,7 +20,7 @@ from support.gpu.programs.common import print_start
 device = torch.device(int(os.environ["LOCAL_RANK"]))
 torch.accelerator.set_device_index(device.index)
 dist.init_process_group("nccl")
-snapshots.MIN_BACKGROUND_BYTES = 0
+taker.MIN_BACKGROUND_BYTES = 0
 SnapshotHistory.is_blocking_cheaper = False  # The held copies would seem to save no time.
 has_reduced = threading.Event()
 places = itertools.cycle(["fetch", "write"])

@@ -12,7 +12,7 @@ pytest.importorskip("torch")
 import torch
 
 from disttrain_contract.failures import FailureClass
-from disttrain_runtime.recovery.snapshots import deferred, snapshots
+from disttrain_runtime.recovery.snapshots import deferred, schedule, snapshots
 from disttrain_runtime.recovery.snapshots.background import BackgroundCopy
 from disttrain_runtime.recovery.snapshots.schedule import RETRY_SNAPSHOTS
 from disttrain_runtime.recovery.snapshots.state_file import StateFile
@@ -33,9 +33,9 @@ def run_steps(rank: Rank, count: int, before_update=lambda: None) -> list[bool]:
         before_update()
         rank.train()
         rank.snapshots.finish_copy()
-        rank.snapshots._costs = snapshots.CostMeter()  # Timing must not decide.
+        rank.snapshots.schedule.costs = schedule.CostMeter()  # Timing must not decide.
         rank.sync()
-        modes.append(rank.snapshots._copy is not None)
+        modes.append(rank.snapshots.copy is not None)
     return modes
 
 
@@ -146,7 +146,7 @@ def test_frozen_weight_that_changes_is_copied() -> None:
 def test_abandoned_copy_is_cancelled() -> None:
     with open_rank(CPU) as rank:
         run_steps(rank, 1)
-        copy = rank.snapshots._copy
+        copy = rank.snapshots.copy
         rank.gate.advance(2)
         with patch.object(BackgroundCopy, "_wait"):  # The time runs out.
             rank.snapshots.abandon_copy()

@@ -108,7 +108,9 @@ def test_discarded_copy_leaves_the_other_half_alone() -> None:
 def test_discarded_copy_keeps_the_measured_transfer(monkeypatch: pytest.MonkeyPatch) -> None:
     measured, wait = [], Snapshots.wait
     with open_job(replace(SHARDED, overlaps=True)) as job:
-        monkeypatch.setattr(Snapshots, "wait", lambda own: (wait(own), measured.append(own.read_transfer_seconds())))
+        monkeypatch.setattr(
+            Snapshots, "wait", lambda own: (wait(own), measured.append(own.schedule.read_transfer_seconds()))
+        )
         job.link_seconds, job.discarded_steps = 0.5, [4]
         job.run(2)
     assert min(measured[-2:]) >= job.link_seconds
@@ -178,7 +180,7 @@ def test_drain_skips_checkpoint_while_volume_hangs(monkeypatch: pytest.MonkeyPat
 
 def test_transfer_fails_on_one_rank_during_the_checkpoint_of_a_drain(monkeypatch: pytest.MonkeyPatch) -> None:
     def fail_transfer(points: SyncPoints, *_: object) -> None:
-        if points._group.is_rank_zero and (transfer := points._snapshots._transfer) is not None:
+        if points._group.is_rank_zero and (transfer := points._snapshots.schedule._transfer) is not None:
             transfer._error = TransferError("a part arrived damaged")
 
     monkeypatch.setattr(SyncPoints, "_write_stop_checkpoint", fail_transfer)

@@ -4,7 +4,7 @@
 all pods that are meant to hold it, so that any processes may die and any one of several pods may be lost. The successor
 is the next snapshot, or the checkpoint of a stop. The only exception is a job without the memory for two generations.
 
-- `snapshots`: takes and reads the snapshots of one training call.
+- `snapshots`, `taker`: keep and open the snapshots of one training call, and take them.
 - `schedule`, `budget`: decide when the next one is due, whether training waits for it, and whether it fits.
 - `background`, `deferred`: copy the large tensors during the next step, and prove that they had not changed.
 - `writer`: the order of the writes, which keeps this rule.

@@ -27,7 +27,7 @@ class SavedSnapshot:
         self._find_frozen = find_frozen
 
     def read(self, key: str) -> Any:
-        """Return views of the state that `Snapshots` has put under a key."""
+        """Return views of the state that `SnapshotTaker` has put under a key."""
         shared: dict[str, Tensor] = {}
 
         def resolve(reference: str) -> Tensor:

@@ -1,14 +1,16 @@
-"""Measures what snapshots cost, and chooses their interval and whether training waits for them. Pure."""
+"""Measures what snapshots cost, and chooses their interval and whether training waits for them. It does no I/O."""
 
 from __future__ import annotations
 
 import math
 import statistics
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 
 from disttrain_contract.compat import IntEnum
+from disttrain_runtime.distributed.background import BackgroundTransfer
+from disttrain_runtime.system.patching import Feature
 
 MAX_COST_FRACTION = 0.005
 """The fraction of the training time that snapshots may cost in a young job, unless failures are frequent."""
@@ -224,3 +226,84 @@ class CopyMode:
         self.needs_retry = False
         self._num_blocking -= 1
         return self._num_blocking == 0
+
+
+class SnapshotSchedule:
+    """When the next snapshot of one call is due, and whether training waits for it.
+
+    Attributes:
+        layout_obstacle: Why the last plan allows no copy in the background, or an empty string.
+        is_postponed: Whether the last snapshot was skipped because the state was not finite.
+        taken_at: The time at which the present interval began.
+        counted_at: The time up to which training has been added to the history.
+    """
+
+    def __init__(self, clock: Callable[[], float], *, is_background_disabled: bool) -> None:
+        self._clock = clock
+        self._is_background_disabled = is_background_disabled
+        self.costs = CostMeter()
+        self.mode = CopyMode()
+        self.layout_obstacle = "the state has not been measured"
+        self.is_postponed = False
+        self.taken_at = -math.inf
+        self.counted_at = clock()
+        self._transfer: BackgroundTransfer | None = None
+        """The transfer to the buddies, until its duration has been recorded."""
+        self._copy_seconds = 0.0
+
+    def describe_blocking(self) -> str:
+        """Return why periodic snapshots block, or an empty string. A single retry after a discard does not count."""
+        if self._is_background_disabled:
+            return f"{Feature.BACKGROUND_SNAPSHOTS.value} is switched off"
+        if self.layout_obstacle:
+            return self.layout_obstacle
+        if self.mode.is_blocking:
+            return BLOCKER_DESCRIPTIONS[self.mode.blocker]
+        return ""
+
+    def choose_interval(self, *, has_one_generation: bool) -> float:
+        """Return the seconds between two snapshots, given what they have cost and how often the job has failed."""
+        self.record_transfer()
+        return choose_interval(
+            self.costs.history,
+            is_blocking=self.is_postponed or bool(self.describe_blocking()),
+            generations=1 if has_one_generation else 2,
+            has_baseline=self.costs.has_baseline,
+        )
+
+    def read_transfer_seconds(self) -> float:
+        """Return how long the last snapshot took to reach the buddies in the background, or 0."""
+        self.record_transfer()
+        return self.costs.history.transfer_seconds
+
+    def track_transfer(self, transfer: BackgroundTransfer | None, copy_seconds: float = 0.0) -> None:
+        """Begin to measure for how long a committed snapshot keeps threads busy.
+
+        Args:
+            transfer: The transfer to the buddies, or None if nothing is left to send.
+            copy_seconds: For how long the snapshot has been copied in the background.
+        """
+        self._transfer = transfer
+        self._copy_seconds = copy_seconds
+        if transfer is None:
+            self.costs.history = replace(self.costs.history, transfer_seconds=copy_seconds)
+
+    def record_transfer(self) -> None:
+        """Add the duration of the transfer to the history if it has ended."""
+        if self._transfer is not None and self._transfer.is_done:
+            seconds = self._copy_seconds + self._transfer.seconds
+            self.costs.history = replace(self.costs.history, transfer_seconds=seconds)
+            self._transfer = None
+
+    def end_pause(self, began: float, *, is_blocking: bool, is_busy: bool) -> None:
+        """Record for how long training has paused, and begin the next interval."""
+        self.taken_at = self._clock()
+        self.is_postponed = False
+        self.costs.add_snapshot(self.taken_at - began, is_blocking=is_blocking, is_busy=is_busy)
+
+    def export_history(self, *, is_stop: bool) -> SnapshotHistory:
+        """Update the time of training, and return the history of the processes that restore a snapshot taken now."""
+        now = self._clock()
+        history = self.costs.history = self.costs.history.add_training(now - self.counted_at)
+        self.counted_at = now
+        return history if is_stop else history.add_failure()  # Only a stop or a failure leads to a restore.

@@ -48,6 +48,7 @@ from disttrain_runtime.recovery.client import SaveReason, SaveRequest, SessionCl
 from disttrain_runtime.recovery.repeats.difference import DifferenceTest
 from disttrain_runtime.recovery.saving.save import CheckpointSaver, Draft, TakenSnapshot
 from disttrain_runtime.recovery.snapshots.snapshots import Snapshots
+from disttrain_runtime.recovery.snapshots.taker import SnapshotTaker
 from disttrain_runtime.recovery.status import CallStatus
 from disttrain_runtime.recovery.sync.coordinator import StepCoordinator
 from disttrain_runtime.recovery.sync.stop import SYNC_POINTS_AFTER_STOP, StopPlan, has_time_for_steps
@@ -144,6 +145,7 @@ class SyncPoints:
         self._group = group
         self._checkpoints = checkpoints
         self._snapshots = snapshots
+        self._taker = SnapshotTaker(snapshots)
         self._saver = saver
         self._reviewer = reviewer
         self._status = status
@@ -219,10 +221,10 @@ class SyncPoints:
             mode, effect = RecoveryMode.RESTART, "starts training over, as there is no volume"
         if snapshots.obstacle:
             self._status.add_note(f"snapshots are off, so a failure {effect}: {snapshots.obstacle}", mode)
-        if snapshots.shortage:
+        if snapshots.budget.shortage:
             self._status.add_note(
                 "each snapshot overwrites the previous one, so losing a pod before the new one is complete "
-                f"{effect}. Two generations do not fit: {snapshots.shortage}"
+                f"{effect}. Two generations do not fit: {snapshots.budget.shortage}"
             )
         if snapshots.is_enabled and is_training:
             self._status.set_mode(RecoveryMode.MEMORY, can_resize=snapshots.can_resize)
@@ -317,7 +319,8 @@ class SyncPoints:
         """Make the checks that would cost too much in every step, and so run only as often as the progress reports."""
         if self._snapshot_put_off_at is not None:  # Only a barrier shows whether all ranks have written their files.
             self.request_barrier()
-        if self._snapshots.is_memory_short():  # The next snapshot gives memory back before the pod runs out of it.
+        # The next snapshot gives memory back before the pod runs out of it.
+        if self._snapshots.is_enabled and self._snapshots.budget.is_short():
             self.request(Request.SNAPSHOT)
 
     def _follow_script_saves(self) -> None:
@@ -569,15 +572,13 @@ class SyncPoints:
         return self._snapshots.can_overlap and self._reviewer.can_defer_check
 
     def _start_snapshot(self, *, is_for_save: bool = False) -> TakenSnapshot | None:
-        """Begin a review and a snapshot that end in the background. See `Snapshots.start_in_background`."""
+        """Begin a review and a snapshot that end in the background. See `SnapshotTaker.start_in_background`."""
         self._group.wait_for_device()
         began = self._runtime.clock()
         with reuse_hashes() as hashes, reuse_lookups():
             self._reviewer.find_problems(self.client, self.step)
             start_check = partial(self._reviewer.defer_check, self.client, self.step)
-            taken = self._snapshots.start_in_background(
-                self.client, self.step, began, start_check, is_for_save=is_for_save
-            )
+            taken = self._taker.start_in_background(self.client, self.step, began, start_check, is_for_save=is_for_save)
         self._reviewer.repeats.note_snapshot(self.step)
         self._requests &= ~Request.SNAPSHOT
         if taken is None:
@@ -611,13 +612,13 @@ class SyncPoints:
         began = self._runtime.clock() - reviewed.seconds
         with reuse_hashes(reviewed.hashes) as hashes, reuse_lookups(reviewed.lookups):
             if not reviewed.is_finite:
-                snapshots.postpone(began)
+                self._taker.postpone(began)
             elif is_optional and self._should_keep_earlier_state:
                 self.request(Request.SNAPSHOT)  # If the scale collapses, the skipped updates must be repeated.
                 return None
             elif self._can_take_snapshot:
                 self._snapshot_put_off_at = None
-                taken = snapshots.take_blocking(self.client, self.step, began, can_wait=can_wait, stop_at=stop_at)
+                taken = self._taker.take_blocking(self.client, self.step, began, can_wait=can_wait, stop_at=stop_at)
                 self._reviewer.repeats.note_snapshot(self.step)
                 self.announce()
         # Snapshots have been turned off, and their memory holds no complete one.
@@ -684,7 +685,7 @@ class SyncPoints:
             return False
         if self._has_lost_save():  # A state that fails every such copy must still get its checkpoints.
             return False
-        return snapshots.is_enabled and self._can_overlap and snapshots.can_save_from_background
+        return snapshots.is_enabled and self._can_overlap and not self._taker.has_turns
 
     def _prepare_save(self) -> None:
         """Make sure that the live state may be saved, or else end the process."""
@@ -784,7 +785,7 @@ class SyncPoints:
             if not (must_end or is_late or plan.is_too_slow):
                 continues = self._has_time_for_steps(plan, runtime.clock() - began)
         finally:
-            self._snapshots.abort_transfers()  # Their threads must not be inside torch when the interpreter exits.
+            self._snapshots.memory.abort_transfers()  # No thread may be inside torch when the interpreter exits.
         if not continues:
             self._end_stop(self.step, signaled_rank)
         self._reviewer.repeats.note_checkpoint(self.step)

@@ -116,7 +116,7 @@ class StopSaver:
         own = _StopEstimate(
             seconds_left=self._runtime.heartbeat.read_seconds_left(),
             save_seconds=max(checkpoints.save_seconds, saver.write_seconds),
-            transfer_seconds=self._snapshots.read_transfer_seconds(),
+            transfer_seconds=self._snapshots.schedule.read_transfer_seconds(),
             is_reading=saver.is_reading,
             is_saving_best=checkpoints.is_saving_best,
             is_volume_hanging=is_volume_hanging(),
@@ -143,7 +143,7 @@ class StopSaver:
         # In other stops, the agents need the remaining time to store their parts on the volume.
         depends_on_transfer = plan.is_drain or not self._has_volume
         if self._group.all_reduce_max([self._group.is_rank_zero and is_saved])[0]:
-            self._snapshots.abort_transfers()
+            self._snapshots.memory.abort_transfers()
             self._snapshots.give_up_before(step)
         elif depends_on_transfer:
             self._snapshots.wait(deadline - self._runtime.clock())
