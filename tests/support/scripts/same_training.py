@@ -96,4 +96,15 @@ def run_protect():
 
 
 register_optimizer_step_post_hook(lambda optimizer, *_: print(f"rate={optimizer.param_groups[0]['lr']}", flush=True))
-{"trainer": run_trainer, "lightning": run_lightning, "loop": run_loop, "protect": run_protect}[sys.argv[1]]()
+train = {"trainer": run_trainer, "lightning": run_lightning, "loop": run_loop, "protect": run_protect}[sys.argv[1]]
+if "trials" in settings:
+    import optuna
+
+    def objective(trial):
+        settings["rate"] = settings["trials"][trial.number]
+        train()
+        return 0.0
+
+    optuna.create_study().optimize(objective, n_trials=len(settings["trials"]))
+else:
+    train()

@@ -107,6 +107,7 @@ class Origin:
         trained_weights: A digest of the weights of a loop whose optimizers have already stepped, or else 0.
         chooser: What may have chosen the settings of this start.
         has_warmed_up: Whether the set-up has run an optimizer, as a search for the learning rate does.
+        is_trial: Whether a library for searches has called the code that trains, and will be told its score.
         is_legacy: Whether this is from a state of 0.7.0 or earlier. Its `hyperparameters` are the ones that were in
             effect, which a resize may have kept from an earlier start.
     """
@@ -122,6 +123,7 @@ class Origin:
     trained_weights: int = 0
     chooser: Chooser = Chooser.LOOP
     has_warmed_up: bool = False
+    is_trial: bool = False
     is_legacy: bool = False
 
     @property
@@ -175,11 +177,16 @@ def decide_start(
     may_draw = start.chooser in (Chooser.SEARCH, Chooser.UNNAMED_LOOP)
     files = sorted({*_list_edited_modules(saved, start), *(PurePath(path).name for path in explained)})
     is_edited_job = saved.code_id != start.code_id or (saved.run and start.run and saved.run != start.run)
+    # An update asks to continue from an earlier job too.
+    may_continue = saved.job_uid == start.job_uid or allows_changes or start.code_id != start.job_uid
+    if start.is_trial and may_continue and (drawn := _list_drawn(names, saved, start, is_explained=bool(explained))):
+        # Whoever asks a search to continue has not chosen its draws, which it would credit with this state's score.
+        return Verdict(decision=Decision.BEGIN_AGAIN, change=_describe_settings(drawn))
     if saved.job_uid != start.job_uid:
         # A count may follow from the number of ranks in any way.
         differs = files or any(name in fractions or not (is_resized and saved.world_size) for name in names)
         decision = Decision.REFUSE if differs else Decision.CONTINUE
-        if allows_changes or start.code_id != start.job_uid:  # An update asks for that too.
+        if may_continue:
             decision = Decision.TAKE_SETTINGS
     elif is_edited_job or (is_task and (files or changes)):
         decision = Decision.TAKE_SETTINGS

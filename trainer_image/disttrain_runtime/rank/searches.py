@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import sys
+import traceback
 from types import FrameType, FunctionType, ModuleType
 
 from disttrain_runtime.system.user_code import is_user_frame
@@ -27,6 +28,14 @@ def is_in_search() -> bool:
             return True
         frame = frame.f_back
     return "WANDB_SWEEP_ID" in os.environ
+
+
+def is_in_trial() -> bool:
+    """Return whether such a library is among the callers. A script that only uses one may also train without it."""
+    prefixes = tuple(f"{name}." for name in _LIBRARIES)
+    # The user's own package may have such a name.
+    callers = (frame for frame, _ in traceback.walk_stack(sys._getframe(1)) if not is_user_frame(frame))
+    return any(f"{frame.f_globals.get('__name__')}.".startswith(prefixes) for frame in callers)
 
 
 def _locate(value: object) -> object:

@@ -9,6 +9,7 @@ import re
 
 import pytest
 
+from disttrain_contract.agent_protocol import Revision
 from disttrain_contract.messages import Failure
 from support.harness.local_run import SCRIPTS
 from support.harness.script_job import ScriptJob, save_every, write_earlier
@@ -36,10 +37,11 @@ def create_job(folder, client, **checkpoint):
     )  # fmt: skip
 
 
-def fail_once(folder, client):
+def fail_once(folder, client, **drawn):
     (folder / "losses.py").write_text(LOSS)
     write_earlier(folder / "settings.json", '{"rate": 0.01}')
     job = create_job(folder, client)
+    job._env["DRAWN"] = json.dumps(drawn)
     assert not job.start()
     return job
 
@@ -97,6 +99,19 @@ def test_other_word_begins_again_only_in_a_search(tmp_path, search, restores):
     assert job.run().restores == restores
     assert search or any("model.word" in each for each in job.recovery.unchecked)
     assert search or job.recovery.repeated_steps == 2, "the steps must show whether the word reaches the result"
+
+
+@pytest.mark.parametrize(
+    ("client", "trials", "rates"),
+    [("loop", [0.002, 0.003], ["0.002"] * 12 + ["0.003"] * 12), ("trainer", [0.002], ["0.002"] * 12),
+     ("loop", [0.01], ["0.01"] * 9)],
+)  # fmt: skip
+def test_updated_search_continues_only_the_same_trial(tmp_path, client, trials, rates):
+    job = fail_once(tmp_path, client, trials=[0.01])
+    earlier = len(list_rates(job))
+    job._env["DRAWN"] = json.dumps({"trials": trials})
+    assert job.start(revision=Revision(number=1, is_pending=True))
+    assert list_rates(job)[earlier:] == rates
 
 
 @pytest.mark.parametrize(

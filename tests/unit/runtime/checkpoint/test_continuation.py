@@ -128,6 +128,17 @@ def test_restart_names_what_can_reach_the_result(kind, change):
     assert decide_start(SAVED, replace(SAVED, **TABLE[kind][0])).change == change
 
 
+@pytest.mark.parametrize(("code_id", "allows_changes"), [("a#1", False), ("b#1", False), ("b", True)])
+@pytest.mark.parametrize(
+    ("kind", "expected"),
+    [("search and an edited module", "B"), ("seeded search and an edited module", "T"),
+     ("seeded search and an edited rate", "T")],
+)  # fmt: skip
+def test_request_to_continue_explains_no_draw_of_a_trial(kind, expected, code_id, allows_changes):
+    start = replace(SAVED, **TABLE[kind][0], is_trial=True, code_id=code_id)
+    assert decide_start(SAVED, start, allows_changes=allows_changes).decision is DECISIONS[expected]
+
+
 def test_repeated_steps_judge_what_a_single_call_may_have_drawn():
     verdict = decide_start(SAVED, replace(SAVED, **TABLE["word and count of a single call"][0]))
     assert (verdict.change, verdict.doubt) == ("", "settings that have changed (model.activation, warmup)")

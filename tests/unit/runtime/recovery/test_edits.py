@@ -112,6 +112,13 @@ def test_library_shows_a_search_only_if_the_script_uses_it(monkeypatch, source, 
     assert variables["found"] == is_search
 
 
+def test_only_a_library_that_calls_the_script_makes_a_trial():
+    study = pytest.importorskip("optuna").create_study()
+    study.optimize(lambda _: searches.is_in_trial(), n_trials=1)
+    exec("found = ask()", own := {"__name__": "orion.train", "__file__": __file__, "ask": searches.is_in_trial})
+    assert (study.best_value, own["found"]) == (1, False)
+
+
 def test_accepted_edit_waits_for_every_changed_file():
     state = save(create_check(**dict.fromkeys(["config", "dropout"], InputFile(numbers="0.01"))))
     check = create_check(rate="0.5", config=InputFile(numbers="0.5"), dropout=InputFile(numbers="0.3", is_mixed=True))

@@ -204,6 +204,8 @@ class CallIdentity:
     """Whether a library may choose the settings. The session sets it too."""
     has_warmed_up: bool = field(default=False, compare=False, repr=False)
     """See `Origin.has_warmed_up`. The session sets it too."""
+    is_trial: bool = field(default=False, compare=False, repr=False)
+    """See `Origin.is_trial`. The session sets it too."""
 
     @property
     def chooser(self) -> Chooser:
@@ -229,6 +231,7 @@ class CallIdentity:
             trained_weights=entry.weights if entry and entry.has_optimizer_state else 0,
             chooser=self.chooser,
             has_warmed_up=self.has_warmed_up,
+            is_trial=self.is_trial,
         )
 
 

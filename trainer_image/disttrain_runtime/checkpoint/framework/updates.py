@@ -19,6 +19,8 @@ def describe_misfit(call: CallRecord, others: Mapping[str, CallRecord], *, has_o
         others: The records of the calls that have state, and that this start has not passed yet.
         has_other_snapshot: Whether the pods have a snapshot that this call does not recognize.
     """
+    if call.identity.is_trial:  # Its library may have chosen another model, and the user could not undo that.
+        return ""
     names = [name for name, record in others.items() if record.is_from_earlier_revision(call)]
     if not names:
         return "it belongs to another training call" if has_other_snapshot else ""

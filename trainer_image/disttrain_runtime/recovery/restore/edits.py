@@ -140,7 +140,7 @@ class OriginCheck:
 def describe_program(identity: CallIdentity) -> CallIdentity:
     """Add what this process knows about the program around a call."""
     identity = replace(identity, has_search_library=searches.is_in_search(), has_warmed_up=training_start.has_warmed_up)
-    return replace(identity, modules=describe_user_code())
+    return replace(identity, modules=describe_user_code(), is_trial=searches.is_in_trial())
 
 
 def read_inputs(*, is_named: bool) -> Inputs:
