@@ -51,6 +51,7 @@ BENCHMARKS = {
     "lost-snapshots": Benchmark("snapshots.lost", "Complete snapshots that random stops, kills and lost pods destroy"),
     "large-state": Benchmark("snapshots.large", "Time and memory per GB of a job that loses a pod (needs 24 GiB)"),
     "no-harm": Benchmark("no_harm", "Results and files of fixed and generated scripts, against torchrun"),
+    "first-try": Benchmark("compatibility.first_try", "A kill and a stop of public programs that have never run here"),
     "storm": Benchmark("recovery.storm", "Identical weights after random faults", nodes=3),
     "operations": Benchmark("operations", "Each command, SDK call and dashboard view, against the usual tool"),
     "transfers": Benchmark("transfers", "Uploads and downloads, against kubectl cp", nodes=2),

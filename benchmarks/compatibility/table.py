@@ -30,6 +30,7 @@ on two CPU ranks of one local worker. *Identical* means that the batches and wei
 weights, are bit-identical to those of an undisturbed run on both ranks.
 Each cell also names the method of the recovery, and fails if the condition
 `Recoverable` is False. Your script may keep other state than these, so verify it too.
+[Public programs](../benchmarks/compatibility/public-programs.md) show what a script can expect at its first try.
 
 `verify` places each kill so that about three steps are lost and repeated.
 
@@ -79,8 +80,8 @@ def count_cells(results: Mapping[Any, Result]) -> CellCounts:
     return CellCounts(len(cells), sum(map(_is_identical, cells)), sum(map(_is_silent, cells)))
 
 
-def format_page(results: Mapping[Recipe, Result], programs: Mapping[str, Result] | None = None) -> str:
-    """Return the page as Markdown, given the results of the recipes and those of public programs."""
+def format_page(results: Mapping[Recipe, Result]) -> str:
+    """Return the page as Markdown."""
     counts = count_cells(results)
     lines = [
         _INTRODUCTION,
@@ -88,26 +89,7 @@ def format_page(results: Mapping[Recipe, Result], programs: Mapping[str, Result]
         "status saying so.\n",
         *_format_table(results),
     ]
-    lines += _format_programs(programs) if programs else []
     return "\n".join(lines) + "\n" + _TOOLS + _SHARDED
-
-
-def _format_programs(programs: Mapping[str, Result]) -> list[str]:
-    counts = count_cells(programs)
-    lines = [
-        "\n## Public programs with their own loop\n",
-        "These programs were verified in the same way with [`--resume-loops`](scripts.md#your-own-loop), "
-        f"at tiny sizes, on disttrain {', '.join(sorted({result['disttrain'] for result in programs.values()}))}. "
-        f"{counts.identical} of {counts.total} cells are identical, and {counts.silent} differ without the job's "
-        "status saying so.\n",
-        f"| Program | Version | Changed for a CPU | {' | '.join(_FAULTS.values())} | Commit |",
-        "|---" * (len(_FAULTS) + 4) + "|",
-    ]
-    for name, result in programs.items():
-        by_fault = {cell["fault"]: _format_cell(cell) for cell in result["faults"]}
-        about = [name, result["version"], result["changes"]]
-        lines.append(f"| {' | '.join([*about, *(by_fault[fault] for fault in _FAULTS), result['commit']])} |")
-    return lines
 
 
 def _format_table(rows: Mapping[Recipe, Result]) -> list[str]:
@@ -141,7 +123,7 @@ def _is_identical(cell: Result) -> bool:
 
 
 def _is_unrecoverable(cell: Result) -> bool:
-    return cell.get("recoverable") == "False"  # Older results lack the key.
+    return bool(cell.get("recoverable") == "False")
 
 
 def _is_silent(cell: Result) -> bool:

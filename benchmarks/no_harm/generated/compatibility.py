@@ -1,20 +1,17 @@
-"""Kills and stops each recipe of `benchmarks/compatibility` once, for `needless_stops`.
+"""Judges one kill and one stop of each recipe of `make compatibility`, for `needless_stops`.
 
 `disttrain verify` places the kill a known number of steps after a snapshot, and its ranks record which steps they make.
 """
 
 from __future__ import annotations
 
-import shutil
 import sys
-import tempfile
-import time
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from pathlib import Path
 from typing import Any
 
-from benchmarks.compatibility.catalog import RECIPES, RecipeError, verify_recipe
+from benchmarks.compatibility.__main__ import read_current_results, verify_recipes
+from benchmarks.compatibility.catalog import RECIPES
 
 NAMES = [recipe.name for recipe in RECIPES]
 _FAULTS = ("kill-rank-0", "sigterm")
@@ -30,13 +27,10 @@ class Outcome:
     detail: str
 
 
-def judge_report(report: Mapping[str, Any]) -> Outcome:
-    """Judge the report of `disttrain verify`."""
-    restarts = [f"0:{row['afterStep']}->0:{row['afterStep'] - row['lostSteps']}" for row in report["faults"]]
-    problems = list(map(_find_problem, report["faults"]))
-    # The command continues from an incomplete state, from which a job would go back. All recipes are seeded.
-    problems.append(report["recoveryMessage"] if report["recoveryExact"] == "False" else "")
-    return Outcome(restarts, next(filter(None, problems), ""))
+def judge_cells(cells: Sequence[Mapping[str, Any]]) -> Outcome:
+    """Judge the cells of one recipe in the table of tested libraries."""
+    restarts = [f"0:{cell['afterStep']}->0:{cell['afterStep'] - cell['lostSteps']}" for cell in cells]
+    return Outcome(restarts, next(filter(None, map(_find_problem, cells)), ""))
 
 
 def _find_problem(row: Mapping[str, Any]) -> str:
@@ -45,30 +39,22 @@ def _find_problem(row: Mapping[str, Any]) -> str:
     is_kill = row["fault"] != "sigterm"
     if row["lostSteps"] > _STEPS_SINCE_SNAPSHOT * is_kill or (is_kill and row["method"] != "Memory"):
         return f"it has repeated {row['lostSteps']} steps after {row['fault']}, with the method {row['method']}"
-    return ""
+    # The command continues from an incomplete state, from which a job would go back. All recipes are seeded.
+    return str(row["recoveryMessage"]) if row["recoveryExact"] == "False" else ""
 
 
-def interrupt_recipes(names: Sequence[str], deadline: float) -> Iterator[tuple[str, Outcome]]:
-    """Yield the outcome of each named recipe that can be run, and begin none after a time of `time.monotonic`."""
+def interrupt_recipes(names: Sequence[str], *, again: bool) -> Iterator[tuple[str, Outcome]]:
+    """Yield the outcome of each named recipe that can be run. Results of this version are used again by default."""
     if unknown := set(names) - set(NAMES):
         raise SystemExit(f"There is no recipe {min(unknown)}. Choose from {', '.join(NAMES)}.")
-    for recipe in RECIPES:
-        if recipe.name not in names or time.monotonic() > deadline:
+    verify_recipes(set(names) if again else set(names) - read_current_results().keys())
+    for name, result in read_current_results().items():
+        if name not in names:
             continue
-        folder = Path(tempfile.mkdtemp(prefix=f"disttrain-bench-{recipe.name}-"))
-        try:
-            report = verify_recipe(recipe, folder, ["--baseline", *(f"--fault={fault}" for fault in _FAULTS)])
-        except RecipeError as error:
-            print(error, file=sys.stderr)
+        cells = [cell for cell in result["faults"] if cell["fault"] in _FAULTS]
+        if not all("afterStep" in cell for cell in cells):
+            print(f"{name} has ended before one of its faults.", file=sys.stderr)
             continue
-        if len(report["faults"]) < len(_FAULTS):
-            print(f"{recipe.name} has ended before one of its faults. See {report['directory']}.", file=sys.stderr)
-            continue
-        outcome = judge_report(report)
-        restarts = ", ".join(outcome.restarts)
-        if outcome.detail:
-            print(f"{recipe.name} WORSE: {outcome.detail} [{restarts}, {report['directory']}]", flush=True)
-        else:
-            print(f"{recipe.name} ok [{restarts}]", flush=True)
-            shutil.rmtree(folder)
-        yield recipe.name, outcome
+        outcome = judge_cells(cells)
+        print(name, f"WORSE: {outcome.detail}" if outcome.detail else "ok", outcome.restarts, flush=True)
+        yield name, outcome

@@ -14,11 +14,12 @@ from collections import Counter
 from collections.abc import Collection, Iterable, Mapping
 from pathlib import Path
 
+from benchmarks.checkout import name_version
 from benchmarks.no_harm.generated import compatibility
 from benchmarks.no_harm.generated.judge import KINDS, WRONG_RESULTS
 from benchmarks.no_harm.generated.recipes import HEALTHY_ACTIONS, Recipe, draw_healthy_recipe, draw_recipe
 from benchmarks.no_harm.generated.runner import SeedResult, run_recipes
-from benchmarks.no_harm.generated.verdicts import FIRST_RECORDED_SEED, Verdict, VerdictStore, name_script, name_version
+from benchmarks.no_harm.generated.verdicts import FIRST_RECORDED_SEED, Verdict, VerdictStore, name_script
 from benchmarks.targets import record_target
 
 PARTS = ("generated", "healthy", "recipes")
@@ -57,8 +58,7 @@ def measure(options: argparse.Namespace, parts: Collection[str]) -> int:
     for part in parts:
         if part == "recipes":
             keys = options.recipes or compatibility.NAMES
-            missing = [key for key in keys if options.again or key not in store.read(part)]
-            for key, stop in compatibility.interrupt_recipes(missing, deadline):
+            for key, stop in compatibility.interrupt_recipes(keys, again=options.again):
                 store.write(part, key, {"labels": [NEEDLESS_STOP] * bool(stop.detail), "restarts": stop.restarts})
         else:
             seeds = options.seeds or _list_seeds(options.first_seed, options.count or FULL_COUNTS[part])

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import hashlib
 import json
-import subprocess
 from dataclasses import dataclass
 from typing import Any, TypedDict
 
@@ -14,7 +13,6 @@ from dev.access import REPOSITORY
 
 FIRST_RECORDED_SEED = 10_000
 VERDICTS = REPOSITORY / "build/no-harm/verdicts.json"
-_ROOTS = ("operator", "trainer_image")
 
 
 class Verdict(TypedDict):
@@ -22,19 +20,6 @@ class Verdict(TypedDict):
 
     labels: list[str]
     restarts: list[str]
-
-
-def name_version() -> str:
-    """Return the short ID of HEAD, with a digest of any uncommitted changes to the product."""
-    name = _run_git("rev-parse", "--short=8", "HEAD")
-    new_files = _run_git("ls-files", "--others", "--exclude-standard", *_ROOTS).splitlines()
-    changes = _run_git("diff", "HEAD", "--", *_ROOTS).encode()
-    changes += b"".join((REPOSITORY / file).read_bytes() for file in new_files)
-    return f"{name}+{hashlib.sha256(changes).hexdigest()[:6]}" if changes else name
-
-
-def _run_git(*arguments: str) -> str:
-    return subprocess.check_output(["git", *arguments], cwd=REPOSITORY, text=True).strip()
 
 
 def name_script(recipe: Recipe) -> str:

@@ -3,7 +3,7 @@ from dataclasses import replace
 import pytest
 
 from benchmarks.no_harm.generated import verdicts
-from benchmarks.no_harm.generated.compatibility import judge_report
+from benchmarks.no_harm.generated.compatibility import judge_cells
 from benchmarks.no_harm.generated.judge import Restart, RunRecord, find_going_back, list_harms, parse_restarts
 from benchmarks.no_harm.generated.pipelines import HEALTHY_PIPELINES, PIPELINES
 from benchmarks.no_harm.generated.recipes import (
@@ -121,8 +121,8 @@ def test_healthy_job_continues_from_a_recent_snapshot(continued, is_needless):
 )
 def test_recipe_continues_from_its_snapshot(change, is_needless):
     row = {"fault": "kill-rank-0", "afterStep": 10, "lostSteps": 3, "method": "Memory", "verdict": "Identical"}
-    report = {"faults": [row | {"detail": "a cause"} | change], "recoveryExact": "True", "recoveryMessage": "a loss"}
-    assert bool(judge_report(report | change).detail) == is_needless
+    cell = row | {"detail": "a cause", "recoveryExact": "True", "recoveryMessage": "a loss"} | change
+    assert bool(judge_cells([cell]).detail) == is_needless
 
 
 def test_recipes_cover_everything_and_compile():
