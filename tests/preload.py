@@ -2,8 +2,9 @@
 
 import atexit
 import gc
-import importlib
+import importlib.metadata
 import sys
+from functools import cache
 from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).parent))
@@ -37,6 +38,10 @@ for name in MODULES:
 
 # The runtime takes the imported helpers of the tests for the user's code, and each rank would parse them again.
 importlib.import_module("disttrain_runtime.recovery.restore.lineage").describe_user_code()
+
+# torch reads the metadata of all installed packages for each process group.
+importlib.metadata.entry_points = cache(importlib.metadata.entry_points)
+importlib.metadata.entry_points(group="torch.distributed.backends")
 
 # Otherwise each rank's garbage collector would traverse, and thereby copy, all of these objects.
 gc.freeze()

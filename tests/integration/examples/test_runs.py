@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import hashlib
-import os
 import re
 import runpy
 import subprocess
@@ -20,6 +19,7 @@ from disttrain_contract.env import CheckpointConfig, EvaluationConfig, RunConfig
 from disttrain_contract.strategy import StrategyConfig
 from support.harness.gloo_ranks import Ranks
 from support.harness.local_run import CLI, LocalRun, assert_restored, build_environment
+from support.harness.warm_python import run_python
 
 pytestmark = [pytest.mark.torch, pytest.mark.timeout(240)]
 
@@ -28,13 +28,9 @@ ROOT = Path(__file__).parents[3]
 
 def torchrun(*args: str, **env: str) -> str:
     """Run torchrun with two processes, check that it succeeds and return its output."""
-    result = subprocess.run(
-        [sys.executable, "-m", "torch.distributed.run", "--nproc-per-node", "2", "--standalone", *args],
-        env=os.environ | {"PYTHONPATH": f"{ROOT}/trainer_image:{ROOT}/examples", "OMP_NUM_THREADS": "1"} | env,
-        cwd=ROOT, capture_output=True, text=True, timeout=200, check=False,
-    )  # fmt: skip
-    assert result.returncode == 0, result.stdout + result.stderr
-    return result.stdout
+    command = [sys.executable, "-m", "torch.distributed.run", "--nproc-per-node", "2", "--standalone", *args]
+    environment = build_environment({"PYTHONPATH": f"{ROOT}/trainer_image:{ROOT}/examples", **env})
+    return run_python(command, env=environment, cwd=ROOT, timeout=200).stdout
 
 
 def test_digits_runs_under_torchrun(tmp_path: Path) -> None:

@@ -2,11 +2,11 @@
 
 Each process of a job must be a child of the one that starts it, so the imports reach a pod's fork server only through
 all of its ancestors: the CLI, the shim and the agent. Before one of these runs any code, it forks idle *spares*. When
-it later starts a Python program, a spare becomes that program. The tree of processes is therefore the usual one, and
-each process imports disttrain by itself. If a variable differs on which the imports depend, a spare executes a new
-interpreter instead.
+it later starts a Python program, a spare becomes that program. The tree of processes is therefore the usual one. The
+CLI and the agent also share their own modules, while fork servers and ranks import disttrain by themselves. If a
+variable differs on which the imports depend, a spare executes a new interpreter instead.
 
-`warm_python` starts this file. It imports only the standard library.
+`warm_python` starts this file. Its top level imports only the standard library.
 """
 
 from __future__ import annotations
@@ -46,6 +46,14 @@ _TORCHRUN = "torch.distributed.run"
 _SHIM, _RANK = "shim", "rank"
 _CHILDREN = {_CLI: (_SHIM, 6), _SHIM: (_AGENT, 1), _AGENT: (_FORK_SERVER, 1), _TORCHRUN: (_RANK, 4)}
 """The program that each program starts, and its number of spares. Further processes are new interpreters."""
+_OWN_IMPORTS = """
+import cel, disttrain.cli.local_run, disttrain.cli.render.rerun, disttrain.cli.run, disttrain.local.controller
+import disttrain.local.runner, disttrain.sdk.check, disttrain_runtime.agent.app, disttrain_runtime.agent.entry
+import disttrain_runtime.agent.reporting.operator_client, typer._adapters
+disttrain.sdk.check.with_defaults({})
+"""
+_OWN_VARIABLES = {"_DISTTRAIN_TIME_SCALE", "DISTTRAIN_DISABLE"}
+"""The variables that these modules read when they are imported."""
 _PR_SET_PDEATHSIG = 1
 _FIRST_TEMPORARY_FD = 512
 
@@ -181,6 +189,9 @@ def _run(request: Request, startup: Mapping[str, str]) -> NoReturn:
 
 
 def _run_program(argv: list[str], program: str | None, spares: _Spares) -> NoReturn:
+    if program not in (_CLI, _SHIM, _AGENT) or _OWN_VARIABLES & os.environ.keys():
+        for name in [name for name in sys.modules if name.startswith("disttrain")]:
+            del sys.modules[name]
     from disttrain_runtime.system.process import set_command_line
 
     set_command_line(argv)
@@ -243,7 +254,7 @@ def serve(control: socket.socket, imports: str) -> NoReturn:
     startup = filter_startup_variables(os.environ)
     sys.path[0] = os.devnull
     gc.disable()
-    exec(imports, {})
+    exec(f"{imports}\n{_OWN_IMPORTS}", {})
     gc.freeze()
     gc.enable()
     while True:
