@@ -33,6 +33,7 @@ from disttrain_runtime.recovery.snapshots.pod import PodMemory
 from disttrain_runtime.recovery.snapshots.saved import CHECKSUMS_KEY
 from disttrain_runtime.recovery.state.rank_state import export_weights
 from disttrain_runtime.recovery.sync import points as sync
+from disttrain_runtime.recovery.sync.actions import SyncActions
 from disttrain_runtime.recovery.tracking.records import CheckedState
 from disttrain_runtime.recovery.tracking.tracker import StateRoots
 from disttrain_runtime.serialization.digests import digest_state
@@ -125,10 +126,10 @@ class Rank:
         reviewer = Reviewer(
             runtime, group, call, state, Unused(non_finite_step=0), status, handler, Unused(has_news=False)
         )
-        self.points = sync.SyncPoints(
+        actions = SyncActions(
             runtime, group, checkpoints, self.snapshots, Unused(is_reading=False), reviewer, status, Unused()
         )
-        self.taker = self.points._taker
+        self.points, self.point, self.taker = sync.SyncPoints(actions), actions.point, actions._taker
         client = Unused(
             capture=lambda: Capture(position={}, state=export_weights(model)),
             list_weights=lambda: list(model.parameters()),
@@ -146,7 +147,7 @@ class Rank:
         """End a step. A copy in the background stops before its first batch."""
         self.snapshots.finish_copy()
         self.gate.reset()
-        self.points.step += 1
+        self.point.step += 1
         self.points.run(script_saves=False, is_last=False, needs_snapshot=is_blocking)
 
     def read_snapshot(self) -> dict[str, str]:
@@ -358,7 +359,7 @@ def count_outcomes(writer: Callable[[Rank], Iterator[None]], device: torch.devic
         for points in MOMENTS:
             rank.train()
             rank.sync(is_blocking=True)
-            expected, step = rank.read_snapshot(), rank.points.step
+            expected, step = rank.read_snapshot(), rank.point.step
             rank.taker._selector.clear_exclusions()
             rank.snapshots.schedule.mode = schedule.CopyMode()
             rank.snapshots.schedule.costs = schedule.CostMeter()  # The gate makes each copy seem slow.

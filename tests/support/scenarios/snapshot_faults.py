@@ -31,6 +31,7 @@ from disttrain_runtime.recovery.snapshots import budget, placement, schedule, st
 from disttrain_runtime.recovery.snapshots.pod import PodMemory
 from disttrain_runtime.recovery.snapshots.snapshots import Snapshots
 from disttrain_runtime.recovery.sync import points as sync
+from disttrain_runtime.recovery.sync.actions import SyncActions
 from disttrain_runtime.recovery.sync.points import SyncPoints
 from disttrain_runtime.recovery.tracking.records import PackedRecord
 from disttrain_runtime.system.memory import MemoryLimit
@@ -265,7 +266,8 @@ class _Incarnation:
         reviewer = Unused(review=lambda *_: True, is_finite=True, finding_seconds=0, can_defer_check=True)
         reviewer.defer_check = lambda _, step: lambda _: None if step in job.discarded_steps else lambda: None
         status = Unused(add_note=lambda note, *_: job.notes.add(note))
-        points = SyncPoints(runtime, group, checkpoints, own, saver, reviewer, status, Unused())
+        points = SyncPoints(SyncActions(runtime, group, checkpoints, own, saver, reviewer, status, Unused()))
+        point = points.actions.point
         job.loss = memory.loss
         first = own.latest.step if own.latest is not None else job.saved_step
         job.first_step = first or 0
@@ -285,11 +287,11 @@ class _Incarnation:
         try:
             for _ in range(steps):
                 own.finish_copy()  # An optimizer would wait here.
-                points.step += 1
-                for name, value in layout.build_state(group.rank, points.step).items():
-                    live[name].copy_(value + (group.rank if points.step in job.unequal_steps and name == "a" else 0))
+                point.step += 1
+                for name, value in layout.build_state(group.rank, point.step).items():
+                    live[name].copy_(value + (group.rank if point.step in job.unequal_steps and name == "a" else 0))
                 points.run(script_saves=False, is_last=False)
-                job.background_steps += [points.step] if own.copy is not None and group.is_rank_zero else []
+                job.background_steps += [point.step] if own.copy is not None and group.is_rank_zero else []
             own.wait()
         finally:
             own.abandon_copy()

@@ -97,7 +97,7 @@ CHANGES: dict[str, Callable[[Target], object]] = {
 
 
 def _read_snapshot(rank: Rank) -> str:
-    assert rank.snapshots.latest.step == rank.points.step, rank.snapshots.obstacle
+    assert rank.snapshots.latest.step == rank.point.step, rank.snapshots.obstacle
     saved = rank.snapshots.open_latest()
     checked = saved.read_checked()
     storages = digest_state(checked["optimizers"].pop("tensors"))  # Only their bytes are loaded.

@@ -19,6 +19,7 @@ from disttrain_runtime.checkpoint import deferred_files
 from disttrain_runtime.rank.heartbeat import STEP_LISTENERS
 from disttrain_runtime.recovery.snapshots import taker
 from disttrain_runtime.recovery.sync import points as sync
+from disttrain_runtime.recovery.sync.actions import SyncActions
 
 MODE = sys.argv[1]
 IS_FIRST = os.environ["DISTTRAIN_INCARNATION"] == "1"
@@ -42,33 +43,33 @@ def hold_write(event, arguments):
         if has_fault("broken"):
             raise OSError(errno.EIO, os.strerror(errno.EIO))
         deadline = time.monotonic() + 20
-        while MODE != "small" and IS_FIRST and calls[-1].step < int(match[1]) + 2 and time.monotonic() < deadline:
+        while MODE != "small" and IS_FIRST and calls[-1].point.step < int(match[1]) + 2 and time.monotonic() < deadline:
             time.sleep(0.05)
-        report(f"a thread writes {match[2]} of step {match[1]} after {calls[-1].step - int(match[1])} more steps")
+        report(f"a thread writes {match[2]} of step {match[1]} after {calls[-1].point.step - int(match[1])} more steps")
 
 
 def request_save(step, _):
     if step == 11 and IS_FIRST and MODE != "small" and os.environ["RANK"] == "0":
-        calls[-1].request(sync.Request.SAVE)
+        calls[-1].requests.add(sync.Request.SAVE)
 
 
-def start_snapshot(points, *, is_for_save=False):
+def start_snapshot(actions, *, is_for_save=False):
     if is_for_save:
-        report(f"step {points.step} is saved from a copy in the background")
+        report(f"step {actions.point.step} is saved from a copy in the background")
         if int(os.environ["RANK"]) == int(os.environ["WORLD_SIZE"]) - 1:
             if has_fault("flip"):
-                points.client.list_weights()[0].data[500, 500] *= -1
+                actions.point.client.list_weights()[0].data[500, 500] *= -1
             if has_fault("discard"):
                 faults.append("discard now")
-    return real_start(points, is_for_save=is_for_save)
+    return real_start(actions, is_for_save=is_for_save)
 
 
-real_start, sync.SyncPoints._start_snapshot = sync.SyncPoints._start_snapshot, start_snapshot
+real_start, SyncActions.start_snapshot = SyncActions.start_snapshot, start_snapshot
 is_intact = taker._is_copy_intact
 taker._is_copy_intact = lambda *arguments: not has_fault("discard now") and is_intact(*arguments)
 if MODE == "small":
     deferred_files.MIN_DEFERRED_BYTES = 0
-sync.CALL_LISTENERS.append(calls.append)
+sync.CALL_LISTENERS.append(lambda points: calls.append(points.actions))
 STEP_LISTENERS.append(request_save)
 sys.addaudithook(hold_write)
 sys.argv = sys.argv[2:]

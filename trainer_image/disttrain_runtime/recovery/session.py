@@ -83,6 +83,7 @@ from disttrain_runtime.recovery.script_strategy import ScriptStrategy, StrategyT
 from disttrain_runtime.recovery.snapshots.pod import get_pod_memory
 from disttrain_runtime.recovery.snapshots.snapshots import Snapshots
 from disttrain_runtime.recovery.status import CallStatus
+from disttrain_runtime.recovery.sync.actions import SyncActions
 from disttrain_runtime.recovery.sync.lockstep import Lockstep, RanksSeparatedError
 from disttrain_runtime.recovery.sync.points import SyncPoints
 from disttrain_runtime.recovery.tracking.records import CheckedState, StateRecord
@@ -221,10 +222,9 @@ class TrainingSession:
         self._reviewer = Reviewer(runtime, group, call, state, self._repeats, self.status, handler, guard)
         test = self._test = DifferenceTest(runtime, group, self._repeats, guard)
         self._lockstep = Lockstep(group, is_needed=isinstance(group, LinkedGroup) and not call.is_task)
-        self._points = SyncPoints(
-            runtime, group, checkpoints, snapshots, self._saver, self._reviewer, self.status, test
-        )
-        self._points.before_barrier = self._lockstep.enter_barrier
+        actions = SyncActions(runtime, group, checkpoints, snapshots, self._saver, self._reviewer, self.status, test)
+        self._actions, self._point, self._points = actions, actions.point, SyncPoints(actions)
+        self._point.before_barrier = self._lockstep.enter_barrier
         self._strategy = ScriptStrategy()
         self._arrivals: ArrivalMonitor | None = None
         """Exists until all ranks have ended their local steps."""
@@ -263,13 +263,13 @@ class TrainingSession:
             cleanup.callback(self._release)
             cleanup.enter_context(_defer_sigterm_handler(runtime))
             cleanup.callback(self._wait_for_writes)
-            cleanup.enter_context(override_value(runtime, "on_stop", self._points.request_barrier))
+            cleanup.enter_context(override_value(runtime, "on_stop", self._actions.requests.barriers.request))
             cleanup.enter_context(self._repeats.record_steps())
             cleanup.enter_context(self._reviewer.loss_scale.watch())
             try:
                 runtime.handle_sigterm()
                 self._create_strategy()
-                self._points.announce()
+                self._actions.announce()
                 self._report_own_resume(named_checkpoint, read_step)
                 finder = StateFinder(
                     runtime, self.group, self._call, self._checkpoints, self._snapshots, self.directory.share
@@ -284,7 +284,7 @@ class TrainingSession:
                 self._points.begin(client, start.step)
                 self._begin_checks(start, has_own_resume=finder.has_own_resume)
                 self.is_dry_run = finder.may_be_dry_run
-                target = StrategyTarget(client.list_wrappers, self._state.list_optimizers, self._points.before_barrier)
+                target = StrategyTarget(client.list_wrappers, self._state.list_optimizers, self._point.before_barrier)
                 cleanup.callback(script_files.current.end)
                 with self._strategy.apply(target, start.step), self._watch_lockstep(), self._train(start):
                     yield start
@@ -322,15 +322,15 @@ class TrainingSession:
             self.status.add_note(self._strategy.note)
         if self._strategy.has_local_steps and self.group.world_size > 1:
             self._arrivals = ArrivalMonitor(self.group)
-            self._points.before_barrier = self._arrivals.note_collective
+            self._point.before_barrier = self._arrivals.note_collective
             # A checkpoint has the weights and the optimizers of each rank.
             report_fixed_workers(self.group.world_size // self.group.local_world_size)
 
     def _watch_lockstep(self) -> AbstractContextManager[None]:
         if self._arrivals is not None:  # Local steps cannot go on without the runtime's collectives.
             return nullcontext()
-        points = self._points
-        return self._lockstep.watch(lambda: (points.step, points.count))
+        point = self._point
+        return self._lockstep.watch(lambda: (point.step, point.count))
 
     @contextmanager
     def _train(self, start: Start) -> Iterator[None]:
@@ -414,7 +414,7 @@ class TrainingSession:
             runtime.report_failure(error, step)
 
     def _release(self) -> None:
-        self._points.cancel_stop()
+        self._points.stopper.cancel()
         self._guard.release()
         self._snapshots.abandon_copy()
         self._saver.cancel()  # After an error, nothing would commit the shards, and the exit would wait for them.
@@ -422,7 +422,7 @@ class TrainingSession:
         TIMER.stop()
         self._heartbeat.mark_ended_call()
         if self._is_finished:  # After an error, the snapshot is still the source of a recovery.
-            self._points.announce(is_training=False)
+            self._actions.announce(is_training=False)
             if not self._snapshots.has_other_call:  # The snapshot of a later call covers the set-up of that call.
                 self._heartbeat.mark_finished_training()
         self._heartbeat.enter(Phase.BETWEEN_STEPS)
@@ -464,7 +464,7 @@ class TrainingSession:
         self._state.track(roots, world_size)
         self._guard.carried = self._state.carried
         if call.is_sharded:
-            num_shards = call.num_shards or self._points.client.count_shards(world_size)
+            num_shards = call.num_shards or self._point.client.count_shards(world_size)
             self._snapshots.num_shards = self._reviewer.num_shards = num_shards
         is_built = self._snapshots.is_enabled and not is_restored
         if is_built and not self.group.all_reduce_max([has_replaced_frozen_weights()])[0]:
@@ -510,8 +510,8 @@ class TrainingSession:
         self._guard.expect_samples(is_same_program=can_compare)
         attempt = self._state.restored_attempt if can_compare and not (is_plain or self._is_edited) else ""
         was_damaged = self.step < self._runtime.config.identity.damaged_step
-        self._repeats.start_comparison(attempt, self.step, self._points.client.list_weights, was_damaged=was_damaged)
-        self._reviewer.record_start(self._points.client, self.step)
+        self._repeats.start_comparison(attempt, self.step, self._point.client.list_weights, was_damaged=was_damaged)
+        self._reviewer.record_start(self._point.client, self.step)
 
     def _load_state(self) -> None:
         with override_value(self._state, "check_origin", self._check_origin):
@@ -549,7 +549,7 @@ class TrainingSession:
     def disable_snapshots(self, obstacle: str) -> None:
         """Take no more snapshots in this call, and say why. All ranks must do so before the same sync point."""
         self._snapshots.disable(obstacle)
-        self._points.announce()
+        self._actions.announce()
 
     def refuse_independent_ranks(self, problem: str) -> None:
         """Raise `LaunchError` because the ranks do not average their gradients, unless the job has asked for that."""
@@ -561,7 +561,7 @@ class TrainingSession:
     @property
     def step(self) -> int:
         """The number of completed steps."""
-        return self._points.step
+        return self._point.step
 
     @property
     def is_protecting(self) -> bool:
@@ -573,7 +573,7 @@ class TrainingSession:
         self._lockstep.has_left = False
         self._guard.begin_step()
         self._repeats.begin_step()
-        self._reviewer.begin_step(self._points.client)
+        self._reviewer.begin_step(self._point.client)
         self._heartbeat.enter(Phase.LOADING, self.step)
         self._heartbeat.enter(Phase.SYNCHRONIZING)  # Frameworks communicate while they load data.
 
@@ -586,14 +586,14 @@ class TrainingSession:
             self.is_dry_run = False
             self._checkpoints.report_deferred_restore()
             self._note_unused_state(self._restorer.start)
-        self._points.step = step
+        self._point.step = step
         self._guard.end_step(step, self.status.total_steps)
         TIMER.end_step(step)
         script_files.current.end_step(step)
         optimizers = self._state.optimizers
         rates = optimizers.list_learning_rates() if optimizers is not None else ()
-        self._repeats.end_step(step, rates, self._points.client.list_weights)
-        self._reviewer.end_step(self._points.client, step)
+        self._repeats.end_step(step, rates, self._point.client.list_weights)
+        self._reviewer.end_step(self._point.client, step)
         self._heartbeat.enter(Phase.COORDINATING, step)
         self._heartbeat.announce_step(step)
 
@@ -635,7 +635,7 @@ class TrainingSession:
             return
         if self._reviewer.loss_scale.num_updates > MAX_UNCHECKED_SKIPS:
             self._snapshots.finish_copy()
-        self._reviewer.check_skipped_updates(self._points.client, self.step)
+        self._reviewer.check_skipped_updates(self._point.client, self.step)
 
     def sync(
         self,
@@ -706,14 +706,16 @@ class TrainingSession:
         if reason is SaveReason.RESULT and not self._is_finished:
             self.check_last_step()
         if self.is_protecting:
-            self._points.save(reason)
+            self._points.stopper.cancel()  # The next sync point stops again.
+            self._actions.save(reason)
 
     def save_with_script(self, source: Path) -> AbstractContextManager[Draft | None]:
         """Make a checkpoint of the script's save to `source` inside the block, and take a snapshot. Collective.
 
         The block gets a draft for further files, or None without a usable volume. Its errors are the script's.
         """
-        return self._points.save_with_script(source)
+        self._points.stopper.cancel()
+        return self._actions.save_with_script(source)
 
     def measure_script_save(self, setting: str) -> AbstractContextManager[None]:
         """Time a save of the script, and name the `setting` that turns them off if they are costly, unless it is ""."""
@@ -734,11 +736,11 @@ class TrainingSession:
             TrainingStopped: This rank received it.
             PeerStoppedError: Another rank did.
         """
-        self._points.stop()
+        self._points.stopper.stop()
 
     def check_last_step(self, *, is_final: bool = True) -> None:
         """Look for damage after the last step. If `is_final`, a hook may have changed a single rank. Collective."""
-        self._points.cancel_stop()
+        self._points.stopper.cancel()
         self._guard.check()
         self._wait_for_last_step()
         if not self._lockstep.reach_end():
@@ -747,7 +749,7 @@ class TrainingSession:
         self.average_replicas()
         self._snapshots.finish_copy()
         self.group.wait_for_device()
-        self._reviewer.check_state(self._points.client, self.step, is_final=is_final)
+        self._reviewer.check_state(self._point.client, self.step, is_final=is_final)
 
     def _wait_for_last_step(self) -> None:
         """Wait until all ranks have ended their local steps, or raise `StrategyError` if one goes on. Collective."""

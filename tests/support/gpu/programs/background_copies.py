@@ -125,7 +125,7 @@ def check_pause():
             rank.train()
             pauses[is_blocking].append(pause + (0 if is_blocking else rank.snapshots.copy.waited_seconds))
             rank.snapshots.finish_copy()
-            assert rank.snapshots.latest.step == rank.points.step
+            assert rank.snapshots.latest.step == rank.point.step
     blocking, background = (statistics.median(pauses[each][1:]) for each in (True, False))
     print(f"PAUSE {background:.3f} s in the background, {blocking:.3f} s blocking")
 

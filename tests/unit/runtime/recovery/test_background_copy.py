@@ -165,7 +165,7 @@ def test_checkpoint_replaces_requested_snapshot_if_snapshots_are_off(is_enabled:
     with (
         patch.object(snapshots.Snapshots, "is_enabled", is_enabled),
         open_rank(CPU) as rank,
-        patch.object(rank.points, "save") as save,
+        patch.object(rank.points.actions, "save") as save,
     ):
         rank.points.request_save(is_snapshot_enough=True)
         run_steps(rank, 2)

@@ -19,7 +19,7 @@ from disttrain_runtime.errors import TransferError
 from disttrain_runtime.recovery.snapshots import placement
 from disttrain_runtime.recovery.snapshots.saved import SavedSnapshot
 from disttrain_runtime.recovery.snapshots.snapshots import Snapshots
-from disttrain_runtime.recovery.sync.points import SyncPoints
+from disttrain_runtime.recovery.sync.stopper import Stopper
 from support.harness.linked_ranks import link_threads
 from support.scenarios.snapshot_faults import LARGE, Fault, Job, Layout, draw_schedule, find_lost_snapshot, open_job
 
@@ -171,7 +171,7 @@ def test_drain_on_a_slow_link(volume: str, step: int, generations: int) -> None:
 
 @pytest.mark.parametrize("is_hanging", [False, True])
 def test_drain_skips_checkpoint_while_volume_hangs(monkeypatch: pytest.MonkeyPatch, is_hanging: bool) -> None:
-    monkeypatch.setattr("disttrain_runtime.recovery.sync.stop_save.is_volume_hanging", lambda: is_hanging)
+    monkeypatch.setattr("disttrain_runtime.recovery.sync.stopper.is_volume_hanging", lambda: is_hanging)
     with open_job(SHARDED) as job:
         job.volume = "fast"
         job.run(1, Fault("drain", point=0, pod=1, seconds=30))
@@ -179,11 +179,11 @@ def test_drain_skips_checkpoint_while_volume_hangs(monkeypatch: pytest.MonkeyPat
 
 
 def test_transfer_fails_on_one_rank_during_the_checkpoint_of_a_drain(monkeypatch: pytest.MonkeyPatch) -> None:
-    def fail_transfer(points: SyncPoints, *_: object) -> None:
-        if points._group.is_rank_zero and (transfer := points._snapshots.schedule._transfer) is not None:
+    def fail_transfer(stopper: Stopper, *_: object) -> None:
+        if stopper._group.is_rank_zero and (transfer := stopper._snapshots.schedule._transfer) is not None:
             transfer._error = TransferError("a part arrived damaged")
 
-    monkeypatch.setattr(SyncPoints, "_write_stop_checkpoint", fail_transfer)
+    monkeypatch.setattr(Stopper, "_write_stop_checkpoint", fail_transfer)
     with open_job(SHARDED) as job:
         job.link_seconds = 60
         job.run(1, Fault("drain", point=0, pod=1, seconds=1))

@@ -88,7 +88,7 @@ class FaultTrigger:
         has_written, self._num_written = RECORDER.num_written > self._num_written, RECORDER.num_written
         saved = len(self._steps) if has_written else 0
         if self._calls:
-            saved = bisect_right(self._steps, max(self._calls[-1].find_saved_steps()))
+            saved = bisect_right(self._steps, max(_find_saved_steps(self._calls[-1])))
         # The files of a framework are not recorded, but a snapshot or a checkpoint follows them.
         if has_written or (saved > self._saved and not self._has_requested and not self._num_written):
             self._placement.saves.add(len(self._steps))
@@ -110,7 +110,7 @@ class FaultTrigger:
         fault, earliest = self._placement.choose_next()
         saved = self._saved
         if self._calls:
-            nearest, checkpoint = self._calls[-1].find_saved_steps()
+            nearest, checkpoint = _find_saved_steps(self._calls[-1])
             saved = bisect_right(self._steps, checkpoint if fault is PlannedFault.KILL_ALL else nearest)
         if self._placement.is_due(len(self._steps), saved, is_step_end=is_step_end):
             self._inject(fault, weights)
@@ -147,7 +147,9 @@ class FaultTrigger:
         wait_until(lambda: max(self._steps, default=0) >= order.step)
         agent = int(PurePosixPath(os.environ[env.HEARTBEAT_FILE]).parts[2])  # The path is /proc/PID/fd/NUMBER.
         if order.fault is PlannedFault.KILL_ALL and self._calls:
-            self._calls[-1].discard_snapshot()  # It would outlive the ranks, and be used instead of the checkpoint.
+            snapshots = self._calls[-1].actions.snapshots
+            snapshots.finish_copy()
+            snapshots.close()  # The snapshot would outlive the ranks, and be used instead of the checkpoint.
         self._files.wait_for_ranks(order.fault)
         if order.fault is PlannedFault.NAN:
             return
@@ -169,3 +171,17 @@ def report_step(step: int) -> None:
     connection = get_connection()
     reporter = connection.reporter if connection else Reporter(int(os.environ[env.REPORT_FD]), time.monotonic)
     reporter.report_observation(Progress(step=step))
+
+
+def _find_saved_steps(points: SyncPoints) -> tuple[int, int]:
+    """Return the step of the snapshot, or of the checkpoint if they are off, and the step of the checkpoint.
+
+    This is for rank zero, and waits only for its commits.
+    """
+    checkpoints, snapshots = points.actions.checkpoints, points.actions.snapshots
+    checkpoints.wait()
+    snapshots.finish_copy()
+    checkpoint = checkpoints.committed_step or 0
+    if not snapshots.is_enabled:
+        return checkpoint, checkpoint
+    return 0 if snapshots.latest is None else snapshots.latest.step, checkpoint

@@ -10,6 +10,7 @@ from __future__ import annotations
 import threading
 from collections import deque
 from collections.abc import Callable
+from enum import IntFlag, auto
 
 from disttrain_runtime.distributed.group import Group
 
@@ -50,3 +51,46 @@ class StepCoordinator:
         is_chosen = self._passed in self._chosen
         self._chosen.discard(self._passed)
         return is_chosen
+
+
+class Request(IntFlag):
+    """A rank's request or notice to the others at a barrier."""
+
+    REVIEW = auto()
+    NEWS = auto()
+    """The rank has something for the status, which needs no pass over the state."""
+    SNAPSHOT = auto()
+    SAVE = auto()
+    UPLOADING = auto()
+    """The rank is still writing or uploading its files of a checkpoint."""
+    READING = auto()
+    """It writes them from the last snapshot, which must not change."""
+    BUSY = auto()
+    """A checkpoint that was asked for must wait for a later step."""
+    POSTPONE = auto()
+    """The rank cannot resume well at this sync point, so a snapshot, a checkpoint or a stop waits for the next one."""
+
+
+NO_REQUESTS = Request(0)
+
+
+class PendingRequests:
+    """What one rank still waits for. The constructor is a collective.
+
+    Attributes:
+        own: What it will ask for at the next barrier.
+        is_commit_requested: Whether it has written its shard of a checkpoint, and has asked for the barrier to commit.
+        is_save_put_off: Whether a checkpoint was asked for while the previous one kept rank zero busy.
+        snapshot_put_off_at: Since when a snapshot has been waiting for a checkpoint to release the previous one.
+    """
+
+    def __init__(self, group: Group) -> None:
+        self.barriers = StepCoordinator(group)
+        self.own = NO_REQUESTS
+        self.is_commit_requested = self.is_save_put_off = False
+        self.snapshot_put_off_at: float | None = None
+
+    def add(self, request: Request) -> None:
+        """Ask for something at one of the next sync points. This does not wait for other ranks."""
+        self.own |= request
+        self.barriers.request()
