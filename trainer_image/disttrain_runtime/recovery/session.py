@@ -7,16 +7,15 @@ from __future__ import annotations
 
 import inspect
 import logging
-import math
 import signal
 import threading
 import weakref
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext, suppress
 from dataclasses import replace
-from functools import cache
+from functools import cache, partial
 from pathlib import Path
-from typing import Any, NoReturn
+from typing import Any
 
 from torch import Tensor
 
@@ -26,16 +25,13 @@ from disttrain_contract.stall import Phase
 from disttrain_runtime.checkpoint.framework import FrameworkCheckpoints
 from disttrain_runtime.checkpoint.framework.calls import normalize_identity
 from disttrain_runtime.checkpoint.manager import CheckpointManager
-from disttrain_runtime.distributed.arrival import ArrivalMonitor
 from disttrain_runtime.distributed.group import Group
 from disttrain_runtime.distributed.linked_group import LinkedGroup, link_ranks
 from disttrain_runtime.errors import (
-    LaunchError,
     PeerGoneError,
     PeerStoppedError,
     PositionError,
     StateMismatchError,
-    StrategyError,
     TrainingStopped,
     WorkerError,
     is_device_failure,
@@ -44,7 +40,7 @@ from disttrain_runtime.errors import (
 )
 from disttrain_runtime.rank import script_files, training_start
 from disttrain_runtime.rank.checks import Deviation
-from disttrain_runtime.rank.connection import AgentConnection, Connection, connect, report_fixed_workers
+from disttrain_runtime.rank.connection import AgentConnection, Connection, connect
 from disttrain_runtime.rank.features import is_enabled
 from disttrain_runtime.rank.heartbeat import track_compilation
 from disttrain_runtime.rank.reporting import configure_logging
@@ -54,7 +50,6 @@ from disttrain_runtime.rank.training_start import StartKind
 from disttrain_runtime.recovery.checks.review import MAX_UNCHECKED_SKIPS, Reviewer
 from disttrain_runtime.recovery.client import (
     Finished,
-    Fresh,
     FromCheckpoint,
     FromScript,
     FromSnapshot,
@@ -72,21 +67,22 @@ from disttrain_runtime.recovery.repeats.difference import DifferenceTest
 from disttrain_runtime.recovery.repeats.history import StepHistory, VolumeHistory
 from disttrain_runtime.recovery.restore.completeness import CompletenessGuard
 from disttrain_runtime.recovery.restore.edits import OriginCheck, describe_program
-from disttrain_runtime.recovery.restore.find import StateFinder
+from disttrain_runtime.recovery.restore.find import StateFinder, find_own_save
 from disttrain_runtime.recovery.restore.lineage import encode_origin
 from disttrain_runtime.recovery.restore.load import StateRestorer
 from disttrain_runtime.recovery.restore.script_group import has_replaced_frozen_weights
 from disttrain_runtime.recovery.saving.job_directory import open_job_directory
 from disttrain_runtime.recovery.saving.save import CheckpointSaver, Draft
 from disttrain_runtime.recovery.saving.script_save_meter import ScriptSaveMeter
-from disttrain_runtime.recovery.script_strategy import ScriptStrategy, StrategyTarget, create_script_strategy
+from disttrain_runtime.recovery.script_strategy import StrategyTarget
 from disttrain_runtime.recovery.snapshots.pod import get_pod_memory
 from disttrain_runtime.recovery.snapshots.snapshots import Snapshots
 from disttrain_runtime.recovery.status import CallStatus
 from disttrain_runtime.recovery.sync.actions import SyncActions
 from disttrain_runtime.recovery.sync.lockstep import Lockstep, RanksSeparatedError
 from disttrain_runtime.recovery.sync.points import SyncPoints
-from disttrain_runtime.recovery.tracking.records import CheckedState, StateRecord
+from disttrain_runtime.recovery.sync.replicas import Replicas
+from disttrain_runtime.recovery.tracking.records import CheckedState
 from disttrain_runtime.recovery.tracking.tracker import StateRoots
 from disttrain_runtime.serialization.digests import compute_joint_checksum
 from disttrain_runtime.system.patching import Feature, override_value
@@ -94,8 +90,6 @@ from disttrain_runtime.torch_compat.ddp import skip_equal_broadcast
 
 logger = logging.getLogger(__name__)
 
-EPOCH_END_SECONDS = 30
-"""How long a rank with local steps waits for the others at the end of its epoch. This must not look like a hang."""
 COMMIT_SECONDS = 0.5
 """How long a rank whose peer has failed waits for a checkpoint that is being committed, if there is a snapshot."""
 
@@ -171,12 +165,15 @@ class TrainingSession:
         checks: Where the client records the state that it could not restore.
         status: Takes phases, notes, metrics, and the state that a recovery would lose.
         sizes: Where a script's client reports the numbers of ranks that keep its global batch.
+        restorer: Inside `protect`, offers parts of `restore` to a client that needs them earlier or again.
+        replicas: Gives the ranks equal weights after local steps.
+        stopper: Stops the call outside a sync point.
         directory: The job's directory, for a framework that keeps further files in it.
         is_dry_run: Whether the call precedes the interrupted one, has no state, and has made no step so far. Such a
             call is no part of the recovery, so it reports nothing. A loop that only tests a batch is an example.
     """
 
-    _restorer: StateRestorer
+    restorer: StateRestorer
 
     def __init__(
         self,
@@ -225,10 +222,9 @@ class TrainingSession:
         actions = SyncActions(runtime, group, checkpoints, snapshots, self._saver, self._reviewer, self.status, test)
         self._actions, self._point, self._points = actions, actions.point, SyncPoints(actions)
         self._point.before_barrier = self._lockstep.enter_barrier
-        self._strategy = ScriptStrategy()
-        self._arrivals: ArrivalMonitor | None = None
-        """Exists until all ranks have ended their local steps."""
-        self._is_finished = self._has_restored_files = self._is_edited = self.is_dry_run = False
+        self.stopper = self._points.stopper
+        self.replicas = Replicas(connection, actions)
+        self._is_finished = self._is_edited = self.is_dry_run = False
         if isinstance(group, LinkedGroup):  # After the collectives above, no rank is in an earlier call.
             group.links.close_retired_channels()
 
@@ -258,7 +254,7 @@ class TrainingSession:
             TrainingStopped: This rank or a peer received SIGTERM, or all ranks restart. The state has been saved if
                 that was possible.
         """
-        runtime = self._runtime
+        runtime, point = self._runtime, self._point
         with ExitStack() as cleanup:
             cleanup.callback(self._release)
             cleanup.enter_context(_defer_sigterm_handler(runtime))
@@ -268,9 +264,10 @@ class TrainingSession:
             cleanup.enter_context(self._reviewer.loss_scale.watch())
             try:
                 runtime.handle_sigterm()
-                self._create_strategy()
+                self.replicas.create_strategy(self._call)
                 self._actions.announce()
-                self._report_own_resume(named_checkpoint, read_step)
+                if saved_step := find_own_save(named_checkpoint if self.group.is_rank_zero else None, read_step):
+                    self.status.report_own_resume(saved_step)
                 finder = StateFinder(
                     runtime, self.group, self._call, self._checkpoints, self._snapshots, self.directory.share
                 )
@@ -280,13 +277,16 @@ class TrainingSession:
                     self.sizes.wait_for_full_group()
                 # A reference cycle would keep the model in memory after the call, until a full garbage collection.
                 client = weakref.proxy(client)
-                self._restorer = StateRestorer(runtime, self.group, self._state, self._snapshots, client, start)
+                self.restorer = StateRestorer(self._snapshots, self.origins, client, start)
                 self._points.begin(client, start.step)
                 self._begin_checks(start, has_own_resume=finder.has_own_resume)
                 self.is_dry_run = finder.may_be_dry_run
-                target = StrategyTarget(client.list_wrappers, self._state.list_optimizers, self._point.before_barrier)
+                target = StrategyTarget(client.list_wrappers, self._state.list_optimizers, point.before_barrier)
                 cleanup.callback(script_files.current.end)
-                with self._strategy.apply(target, start.step), self._watch_lockstep(), self._train(start):
+                lockstep: AbstractContextManager[None] = nullcontext()
+                if self.replicas.arrivals is None:  # Local steps cannot go on without the runtime's collectives.
+                    lockstep = self._lockstep.watch(lambda: (point.step, point.count))
+                with self.replicas.strategy.apply(target, start.step), lockstep, self._train(start):
                     yield start
             except (TrainingStopped, KeyboardInterrupt):
                 raise
@@ -297,7 +297,7 @@ class TrainingSession:
             raise TrainingStopped
 
     def _begin_checks(self, start: Start, *, has_own_resume: bool) -> None:
-        read_lineage = None if isinstance(start, Fresh | FromScript) else self._restorer.read_lineage
+        read_lineage = self.restorer.read_lineage if self.restorer.has_state else None
         call_number = self._checkpoints.call_number
         if is_from_memory(start) and self._snapshots.latest is not None:  # The volume has not been asked.
             call_number = self._snapshots.latest.call
@@ -306,44 +306,19 @@ class TrainingSession:
         if lost := self._guard.find_unnamed_loss():
             self.status.add_problem(lost, REGISTER_STATE_FIX)
 
-    def _report_own_resume(self, named: Path | None, read_step: Callable[[Path], int]) -> None:
-        """Report a save of this training that the script resumes from, as opposed to a fixed starting point."""
-        step = script_files.current.get_loaded_step()
-        if named is not None and self.group.is_rank_zero and script_files.current.is_from_training(named):
-            with suppress(Exception):  # It may be torn.
-                step = read_step(named)
-        if step:
-            self.status.report_own_resume(step)
-
-    def _create_strategy(self) -> None:
-        self._strategy = create_script_strategy(self._runtime.config.run.strategy, self._call, self.group)
-        self.status.describe_strategy = self._strategy.describe
-        if self._strategy.note:
-            self.status.add_note(self._strategy.note)
-        if self._strategy.has_local_steps and self.group.world_size > 1:
-            self._arrivals = ArrivalMonitor(self.group)
-            self._point.before_barrier = self._arrivals.note_collective
-            # A checkpoint has the weights and the optimizers of each rank.
-            report_fixed_workers(self.group.world_size // self.group.local_world_size)
-
-    def _watch_lockstep(self) -> AbstractContextManager[None]:
-        if self._arrivals is not None:  # Local steps cannot go on without the runtime's collectives.
-            return nullcontext()
-        point = self._point
-        return self._lockstep.watch(lambda: (point.step, point.count))
-
     @contextmanager
     def _train(self, start: Start) -> Iterator[None]:
         self.checks.set_restored_step(start.step)
         if not self.is_dry_run:
-            self._note_unused_state(start)
+            self.restorer.note_unused_state(self.status.add_note)
         self._connection.is_repeating_call = isinstance(start, Finished)
         self._heartbeat.enter(Phase.STARTING, start.step)
         self.status.progress.report_next_step(start.step)
         TIMER.start(self._call.device, self._connection.reporter.report_observation)
         try:
             # Pretrained weights are equal from the start, and comparing them is faster than sending them.
-            with skip_equal_broadcast(self._are_equal) if isinstance(start, FromSnapshot) else nullcontext():
+            are_equal = partial(_are_equal, self.group)
+            with skip_equal_broadcast(are_equal) if isinstance(start, FromSnapshot) else nullcontext():
                 yield
         except StateMismatchError as error:
             if get_checkpoint_path(start) is not None and self.checks.is_pending:
@@ -374,23 +349,6 @@ class TrainingSession:
         self._heartbeat.enter(Phase.SAVING)
         self._checkpoints.finish(is_result=False)
 
-    def _are_equal(self, tensors: Sequence[Tensor]) -> bool:
-        digest = compute_joint_checksum(tensors)
-        return sum(self.group.all_reduce_max([digest, -digest])) == 0
-
-    def _note_unused_state(self, start: Start) -> None:
-        if isinstance(start, FromSnapshot) and not self._memory.has_room:
-            self.status.add_note(self._memory.loss)
-        if isinstance(start, FromSnapshot | Finished):
-            return
-        if self._memory.loss:
-            self.status.add_note(self._memory.loss)
-        if self._snapshots.has_other_call:
-            self.status.add_note(
-                "the state in memory was not used, because this training call was not recognized as the interrupted "
-                "one. Keep its settings and the variables of the loops around it the same in each start"
-            )
-
     def _handle_failure(self, error: BaseException) -> None:
         """Report an error that ends the rank. Return if the script should see it."""
         runtime = self._runtime
@@ -401,7 +359,7 @@ class TrainingSession:
             error.state = state
             runtime.exit_with_failure(error, step)  # The script's handlers could save a state without its position.
         if self._guard.is_active and isinstance(error, Exception) and not is_peer_failure(error):
-            self._guard.explain_failure(self._restorer.list_incomplete)
+            self._guard.explain_failure(self.restorer.list_incomplete)
         if isinstance(error, PeerStoppedError):
             runtime.report_failure(error, step)
             raise TrainingStopped from None
@@ -414,7 +372,7 @@ class TrainingSession:
             runtime.report_failure(error, step)
 
     def _release(self) -> None:
-        self._points.stopper.cancel()
+        self.stopper.cancel()
         self._guard.release()
         self._snapshots.abandon_copy()
         self._saver.cancel()  # After an error, nothing would commit the shards, and the exit would wait for them.
@@ -444,20 +402,20 @@ class TrainingSession:
 
         The later a client calls this, the more of its set-up overlaps with the transfer between the pods.
         """
-        return self._restorer.read_position()
+        return self.restorer.read_position()
 
     def track_state(self, roots: StateRoots) -> None:
         """Carry the state that is reachable from `roots`. Call this after the set-up hooks. Collective."""
         call = self._call
         world_size = self.group.world_size
-        is_restored = not isinstance(self._restorer.start, Fresh | FromScript)
+        is_restored = self.restorer.has_state
         training_start.announce(StartKind.RESTORED if is_restored else StartKind.NOT_RESTORED)
         call_id = self._snapshots.owner ^ self._memory.group_id  # Another call of another start may have this owner.
         script_files.current.begin(self.step, self.status.add_note, call_id=call_id, is_restored=is_restored)
-        self.put_back_files()
-        if strategy_state := self._strategy.track_state():
+        self.restorer.put_back_files()
+        if strategy_state := self.replicas.strategy.track_state():
             roots = replace(roots, objects={**roots.objects, **strategy_state})
-            if isinstance(self._restorer.start, FromScript) and self.step:
+            if isinstance(self.restorer.start, FromScript) and self.step:
                 self.checks.add_not_restored(
                     "the state of spec.strategy, which the script's own checkpoint lacks", kind=Deviation.CHOSEN
                 )
@@ -470,40 +428,19 @@ class TrainingSession:
         if is_built and not self.group.all_reduce_max([has_replaced_frozen_weights()])[0]:
             self._state.record_frozen()
 
-    def put_back_files(self, file_mark: str = "") -> None:
-        """Put back the output of training that the script has cleared on its way to the restored step. Collective.
-
-        Until the state's `file_mark` is given, the files also have the output of the lost steps.
-        """
-        if isinstance(self._restorer.start, Fresh | FromScript):
-            return
-        if self.group.all_reduce_max([script_files.current.has_cleared_files()])[0]:
-            script_files.current.put_back_cleared_files()
-            self.group.barrier()
-            if file_mark:
-                script_files.current.rewind_cleared_files(file_mark)
-                self.group.barrier()
-
     def restore(self) -> None:
         """Have the client load its state, add the optimizers and the tracked state, and check all of it. Collective.
 
         Raises:
             StateMismatchError: The load has not reached the live objects.
         """
-        self._load_state()
-        self._check_origin(None)  # A state without a record has not been checked yet.
+        self.restorer.restore()
+        self.restorer.check_origin(None)  # A state without a record has not been checked yet.
         self._guard.record_origin(encode_origin(self.origins.origin))
-        if self._strategy.has_other_replicas:
+        if self.replicas.strategy.has_other_replicas:
             lost = "the replicas of the local steps (a worker had another number of ranks)"
             self.checks.add_not_restored(lost, kind=Deviation.CHOSEN)
-        if not self._has_restored_files:
-            self._has_restored_files = True
-            self.put_back_files(self._state.restored_file_mark)
-            losses = script_files.current.restore(self._state.restored_file_mark)
-            for description in losses.certain:
-                self.checks.add_not_restored(description)
-            for description in losses.possible:
-                self.checks.add_unchecked(description)
+        self.restorer.restore_files()
         is_plain = self._runtime.config.identity.source.is_incomplete  # The next steps then have other batches.
         self._guard.inherit(self._state.restored_lineage)
         can_compare = self.origins.report(self.step)
@@ -513,48 +450,16 @@ class TrainingSession:
         self._repeats.start_comparison(attempt, self.step, self._point.client.list_weights, was_damaged=was_damaged)
         self._reviewer.record_start(self._point.client, self.step)
 
-    def _load_state(self) -> None:
-        with override_value(self._state, "check_origin", self._check_origin):
-            self._restorer.restore()
-
-    def _check_origin(self, record: StateRecord | None) -> bool:
-        return self.origins.decide(record, self._restorer.start, self._abandon_state)
-
-    def _abandon_state(self) -> None:
-        """Keep the next processes from loading the state of this call, or that of a later one. Collective."""
-        self._snapshots.prepare_drop()
-        self._memory.erase_labels(lambda _: True)
-        if self.group.is_rank_zero and isinstance(self._checkpoints, FrameworkCheckpoints):
-            self._checkpoints.abandon_calls()
-        self.group.barrier()
-
     def report_edit(self, description: str) -> None:
         """Report an edit, as a noun phrase, with which the repeated steps must differ. They are then not compared."""
         self.checks.add_change(description)
         self._is_edited = True
         self._repeats.cancel_comparison()
 
-    def restore_again(self) -> None:
-        """Undo what has changed since `restore`, before the first step. The session does not communicate for this."""
-        self._load_state()
-
-    def pack_counters(self) -> bytes:
-        """Return the smallest of the tracked values as they are now, for `preview`. This may wait for the device."""
-        return self._state.carried.pack_counters()
-
-    def preview(self, counters: bytes | None) -> None:
-        """Approximate the state at an earlier `pack_counters`, or else the restored one, before `restore`."""
-        self._restorer.preview(counters)
-
     def disable_snapshots(self, obstacle: str) -> None:
         """Take no more snapshots in this call, and say why. All ranks must do so before the same sync point."""
         self._snapshots.disable(obstacle)
         self._actions.announce()
-
-    def refuse_independent_ranks(self, problem: str) -> None:
-        """Raise `LaunchError` because the ranks do not average their gradients, unless the job has asked for that."""
-        if not self._runtime.config.run.independent_workers:
-            raise LaunchError(f"{problem}, or set spec.independentWorkers if that is intended")
 
     # Steps
 
@@ -579,13 +484,13 @@ class TrainingSession:
 
     def end_step(self, step: int) -> None:
         """Count `step` steps as completed, after the optimizer's update. Only local steps communicate here."""
-        if self._strategy.has_local_steps:
+        if self.replicas.strategy.has_local_steps:
             self._heartbeat.enter(Phase.EXCHANGING)
-        self._strategy.end_step()
+        self.replicas.strategy.end_step()
         if self.is_dry_run:
             self.is_dry_run = False
             self._checkpoints.report_deferred_restore()
-            self._note_unused_state(self._restorer.start)
+            self.restorer.note_unused_state(self.status.add_note)
         self._point.step = step
         self._guard.end_step(step, self.status.total_steps)
         TIMER.end_step(step)
@@ -598,33 +503,9 @@ class TrainingSession:
         self._heartbeat.announce_step(step)
 
     def end_epoch(self) -> None:
-        """Call `average_replicas`, unless the epochs of the ranks have proved to end at different steps."""
+        """Note that this rank may leave the loop now, and average the replicas after local steps."""
         self._lockstep.has_left = True
-        if self._arrivals is None or not (self._strategy.needs_average and self._strategy.are_epochs_aligned):
-            return
-        self._heartbeat.enter(Phase.BETWEEN_STEPS)
-        name = f"epochs/{self._connection.session_count}/{self.step}"
-        self._strategy.are_epochs_aligned = self._arrivals.wait(name, EPOCH_END_SECONDS)
-        if self._strategy.are_epochs_aligned:
-            self.average_replicas()
-        else:
-            self.status.add_note(
-                f"not all ranks have ended an epoch at the same step and within {EPOCH_END_SECONDS} s of each other, "
-                "so the replicas are no longer averaged there. Save the final model after the training loop"
-            )
-
-    def average_replicas(self) -> None:
-        """Give all ranks the same weights after local steps. Collective."""
-        if self._strategy.needs_average:
-            self._snapshots.finish_copy()
-            phase = self._heartbeat.phase
-            self._heartbeat.enter(Phase.EXCHANGING)
-            self._strategy.average_replicas()
-            self._heartbeat.enter(phase)
-
-    def keep_restored_replica(self) -> AbstractContextManager[None]:
-        """Keep a DDP wrapper that is created inside the block from giving rank zero's local steps to all ranks."""
-        return skip_equal_broadcast(lambda _: True) if self._strategy.needs_average else nullcontext()
+        self.replicas.end_epoch()
 
     def check_skipped_updates(self) -> None:
         """Look for a collapsed loss scale, in a client for which a skipped update is not a step and has no sync point.
@@ -656,7 +537,7 @@ class TrainingSession:
             postpones: Whether a snapshot, a checkpoint or a stop should wait for the next point. One rank may ask so.
 
         Raises:
-            TrainingStopped: See `stop`.
+            TrainingStopped: See `Stopper.stop`.
             PeerStoppedError: Likewise.
         """
         with suppress(RanksSeparatedError):
@@ -706,7 +587,7 @@ class TrainingSession:
         if reason is SaveReason.RESULT and not self._is_finished:
             self.check_last_step()
         if self.is_protecting:
-            self._points.stopper.cancel()  # The next sync point stops again.
+            self.stopper.cancel()  # The next sync point stops again.
             self._actions.save(reason)
 
     def save_with_script(self, source: Path) -> AbstractContextManager[Draft | None]:
@@ -714,7 +595,7 @@ class TrainingSession:
 
         The block gets a draft for further files, or None without a usable volume. Its errors are the script's.
         """
-        self._points.stopper.cancel()
+        self.stopper.cancel()
         return self._actions.save_with_script(source)
 
     def measure_script_save(self, setting: str) -> AbstractContextManager[None]:
@@ -729,47 +610,18 @@ class TrainingSession:
         if self.group.is_rank_zero:
             self._checkpoints.backdate_draft(draft.path, seconds)
 
-    def stop(self) -> NoReturn:
-        """Take a snapshot, save and end the group, because a rank received SIGTERM. Collective.
-
-        Raises:
-            TrainingStopped: This rank received it.
-            PeerStoppedError: Another rank did.
-        """
-        self._points.stopper.stop()
-
     def check_last_step(self, *, is_final: bool = True) -> None:
         """Look for damage after the last step. If `is_final`, a hook may have changed a single rank. Collective."""
-        self._points.stopper.cancel()
+        self.stopper.cancel()
         self._guard.check()
-        self._wait_for_last_step()
+        self.replicas.wait_for_last_step()
         if not self._lockstep.reach_end():
             return
         self._test.advance(self.step, must_decide=True)
-        self.average_replicas()
+        self.replicas.average()
         self._snapshots.finish_copy()
         self.group.wait_for_device()
         self._reviewer.check_state(self._point.client, self.step, is_final=is_final)
-
-    def _wait_for_last_step(self) -> None:
-        """Wait until all ranks have ended their local steps, or raise `StrategyError` if one goes on. Collective."""
-        arrivals, self._arrivals = self._arrivals, None
-        if arrivals is None:
-            return
-        phase = self._heartbeat.phase
-        self._heartbeat.enter(Phase.EXCHANGING)
-        if arrivals.wait(f"ends/{self._connection.session_count}", math.inf):
-            self._heartbeat.enter(phase)
-            return
-        if not arrivals.is_overtaken:
-            raise PeerGoneError("a rank has failed before the end of training")
-        sync = self._runtime.config.run.strategy.synchronization
-        raise StrategyError(
-            f"rank {self.group.rank} has left the training loop after step {self.step}, but other ranks go on. With "
-            f"{sync.method}, the workers' replicas differ between two averages, and so does a decision such as early "
-            "stopping. Evaluate only at multiples of everySteps or after an epoch, decide from a value that "
-            "all_reduce has made equal on all ranks"
-        )
 
     def finish_steps(self) -> None:
         """Check and report the last step, after which the script may change the weights. Collective."""
@@ -785,6 +637,11 @@ class TrainingSession:
             self._reviewer.publish_checks()
         self._is_finished = True
         self._heartbeat.enter(Phase.BETWEEN_STEPS)
+
+
+def _are_equal(group: Group, tensors: Sequence[Tensor]) -> bool:
+    digest = compute_joint_checksum(tensors)
+    return sum(group.all_reduce_max([digest, -digest])) == 0
 
 
 @contextmanager

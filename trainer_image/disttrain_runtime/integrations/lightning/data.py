@@ -51,7 +51,7 @@ class Reload:
     Attributes:
         datamodule: The state of the data module.
         scalars: The attributes that had changed since the first call, of the module and of the data module.
-        counters: The result of `TrainingSession.pack_counters`, which has any other state, such as a new `Subset`.
+        counters: The result of `StateRestorer.pack_counters`, which has any other state, such as a new `Subset`.
     """
 
     epoch: int
@@ -127,7 +127,7 @@ class DataTracker:
                 set_up()
             else:
                 if is_tracked:
-                    self._session.preview(reload.counters)
+                    self._session.restorer.preview(reload.counters)
                 self._repeat_reload(set_up, reload)
         elif earlier is None or not 0 < interval <= trainer.current_epoch - loop._last_train_dl_reload_epoch:
             set_up()
@@ -139,7 +139,7 @@ class DataTracker:
                 rng=capture_rng(),
                 datamodule=self._copy_datamodule(),
                 scalars=scalars,
-                counters=self._session.pack_counters(),
+                counters=self._session.restorer.pack_counters(),
             )
             set_up()
 

@@ -490,7 +490,7 @@ class FitCall(SessionClient):
         if point is None:
             session.restore()
         elif point.file is None:
-            session.preview(b"")
+            session.restorer.preview(b"")
         elif point.is_end:
             if support.has_script_hook(package, trainer, "on_fit_start", "on_train_start"):
                 self._load_tensors(point)
@@ -644,7 +644,7 @@ class FitCall(SessionClient):
         """Let a validation or a save see the average after local steps. Collective."""
         # A backward pass may still need the weights, and a save after an error may be that of a single rank.
         if self._point is None and not self._is_in_batch and sys.exc_info()[1] is self._outer_error:
-            self._session.average_replicas()
+            self._session.replicas.average()
 
     def _record_batch(self, outputs: Mapping[str, Any], batch: Any) -> None:
         trainer = self._trainer

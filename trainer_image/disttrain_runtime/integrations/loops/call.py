@@ -352,7 +352,7 @@ class LoopCall(LoopClient):
             began = time.monotonic()
             if step:
                 self._state.variables.read(self._nest.list_frames())
-            counters = self._session.pack_counters()
+            counters = self._session.restorer.pack_counters()
             self._state.variables.clear()
             self._schedule.record_seconds = time.monotonic() - began
         current.start = IterationStart(numbers=numbers, rng=rng, clock=self._state.clock, counters=counters)
@@ -441,7 +441,7 @@ class LoopCall(LoopClient):
         self._state.read()
         for each in self._nest.loops[:-1]:
             if each.start is not None and each.start.counters is None:  # It is longer than all earlier iterations.
-                each.start = replace(each.start, counters=self._session.pack_counters(), is_late=True)
+                each.start = replace(each.start, counters=self._session.restorer.pack_counters(), is_late=True)
         self._schedule.gap = self._session.group.all_reduce_max([self._schedule.propose_gap(time.monotonic())])[0]
 
     @override

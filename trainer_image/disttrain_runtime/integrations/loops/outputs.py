@@ -131,7 +131,7 @@ class OutputFiles:
             group.barrier()
             with suppress(OSError):
                 os.chdir(directory)  # It may have been a new folder, as under Hydra.
-            session.put_back_files()
+            session.restorer.put_back_files()
         self._save_record(frame)
 
     def finish(self) -> None:

@@ -134,7 +134,7 @@ class IterationStart:
         numbers: The numbers in the variables of the loop's frame.
         rng: The global generators.
         clock: Describes the clock of the process, whose readings may be among the numbers.
-        counters: The result of `TrainingSession.pack_counters`, or None if no sync point was expected to follow.
+        counters: The result of `StateRestorer.pack_counters`, or None if no sync point was expected to follow.
         is_late: Whether `counters` was taken only at a sync point, so that it may differ from the iteration's start.
     """
 

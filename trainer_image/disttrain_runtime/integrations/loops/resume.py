@@ -292,7 +292,7 @@ class Resume:
 
     def _preview(self, counters: bytes | None) -> None:
         self._prepare_load()
-        self._session.preview(counters)
+        self._session.restorer.preview(counters)
         self._write_variables()
 
     def load(self) -> None:

@@ -561,7 +561,7 @@ class TrainerCall(SessionClient):
         control = trainer.control = original(*args, **kwargs)
         self._is_in_step = False
         if control.should_training_stop or control.should_evaluate or control.should_save:
-            self._session.average_replicas()
+            self._session.replicas.average()
         may_save = self._check_update(self._step_loss)
         self._record_progress()
         if not may_save:
@@ -579,7 +579,7 @@ class TrainerCall(SessionClient):
     def _evaluate_average(self, original: Method, *args: Any, **kwargs: Any) -> Any:
         """Average the replicas also for an evaluation that a callback starts. Collective, as the evaluation is."""
         if self._is_past_set_up:  # A resume repeats the evaluations at the start, which must not change the replicas.
-            self._session.average_replicas()
+            self._session.replicas.average()
         return original(*args, **kwargs)
 
     def _inspect_first_step(self) -> None:

@@ -200,7 +200,7 @@ class EpochTrainerCall(TrainerCall):
         # In accelerate 1.16, an evaluation marks the model as prepared, so `prepare` later returns it unwrapped.
         is_wrapped = any(find_ddp(module) is not None for module in trainer.model_wrapped.modules())
         if trainer.args.world_size > 1 and not self._is_sharded and not is_wrapped:
-            self._session.refuse_independent_ranks(
+            self._session.replicas.refuse_independent_ranks(
                 "the Trainer has not wrapped the model in DistributedDataParallel, so each rank would train alone. "
                 "That happens if evaluate() or predict() precedes train(). Set eval_on_start=True instead"
             )

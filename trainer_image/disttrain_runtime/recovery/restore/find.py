@@ -8,6 +8,7 @@ intact. The states that a `Rollback` has given up are skipped.
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -41,6 +42,14 @@ class _SearchResult:
 
     point: StartingPoint
     call_name: str
+
+
+def find_own_save(named: Path | None, read_step: Callable[[Path], int]) -> int:
+    """Return the step of a save of this training that the script resumes from, or 0 for a fixed starting point."""
+    if named is not None and script_files.current.is_from_training(named):
+        with suppress(Exception):  # It may be torn.
+            return read_step(named)
+    return script_files.current.get_loaded_step()
 
 
 class StateFinder:

@@ -50,4 +50,4 @@ class EvaluationStop:
 
     def _summarize_state(self) -> tuple[int, bytes]:
         buffers = [to_local(buffer) for buffer in persistent_buffers(self._model) if not buffer.is_meta]
-        return compute_joint_checksum(buffers), self._session.pack_counters()
+        return compute_joint_checksum(buffers), self._session.restorer.pack_counters()

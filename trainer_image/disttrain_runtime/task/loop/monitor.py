@@ -186,7 +186,7 @@ class TaskMonitor:
                 strategy.autocast,
             )
         except EvaluationStoppedError:
-            self._session.stop()
+            self._session.stopper.stop()
 
     def _conclude_evaluation(self) -> None:
         """Save the current step if its evaluation is the best, and stop early if evaluations no longer improve."""

@@ -438,7 +438,7 @@ class ProtectCall(LoopClient):
 
     def _create_wrapper(self, initialize: Callable[..., None], wrapper: Any, *args: Any, **kwargs: Any) -> None:
         """Follow a wrapper of DDP that the trainer creates before its first step."""
-        with self._session.keep_restored_replica():
+        with self._session.replicas.keep_restored():
             initialize(wrapper, *args, **kwargs)
         if self.step == self._start_step:
             index = len(self._objects.ddp_wrappers)
@@ -477,6 +477,6 @@ class ProtectCall(LoopClient):
     def _load_again(self, position: BlockPosition) -> None:
         # A single rank may look at a batch before it trains.
         with override_value(self, "_can_communicate", False):
-            self._session.restore_again()
+            self._session.restorer.restore()
         self._apply_new_settings(position.entry)
         restore_rng(position.rng)
