@@ -391,8 +391,10 @@ def test_reused_layout_equals_a_new_encoding(change, monkeypatch):
     optimizer.state[model.bias]["count"] = 1
     reused.state_dict()
     LAYOUT_CHANGES[change](model, optimizer)
-    sections, encode = [], reused._encode_checked
-    monkeypatch.setattr(reused, "_encode_checked", lambda *args: sections.append(args[2].section) or encode(*args))
+    sections, encode = [], reused._pieces.encode_checked
+    monkeypatch.setattr(
+        reused._pieces, "encode_checked", lambda *args: sections.append(args[2].section) or encode(*args)
+    )
     first, second = reused.state_dict(), new.state_dict()
     torch.testing.assert_close(first.pop("tensors"), second.pop("tensors"), rtol=0, atol=0)
     assert first == second and ("state" in sections) == (change != "values")
