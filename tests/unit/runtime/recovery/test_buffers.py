@@ -136,10 +136,8 @@ def test_trainer_loads_resized_buffer(tmp_path):
 
 
 def test_lightning_loads_changed_buffers():
-    fit = pytest.importorskip("disttrain_runtime.integrations.lightning.fit")
+    resumer = pytest.importorskip("disttrain_runtime.integrations.lightning.resumer")
     layer = Rank().layer
     checkpoint = {"state_dict": Rank(size=5).layer.state_dict() | {"late": torch.ones(1)}}
-    fit.FitCall._load_fitted(
-        Mock(_model=layer), lambda c, **k: layer.load_state_dict(**c, **k), checkpoint, strict=True
-    )
+    resumer._load_fitted(layer, lambda c, **k: layer.load_state_dict(**c, **k), checkpoint, strict=True)
     assert layer.scale.shape == (5,)

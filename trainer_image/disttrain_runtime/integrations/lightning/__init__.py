@@ -3,12 +3,12 @@
 In a job this attaches itself to `lightning.pytorch` and `pytorch_lightning`. With `spec.instrumentation` set to Observe
 or None, a script can call `install` itself. Outside a job it changes nothing.
 
-- `fit`: drives a `TrainingSession` from Lightning's loops, and resumes them after a restart.
+- `fit`, `resumer`: drive a `TrainingSession` from Lightning's loops, and have Lightning load the state of a restart.
 - `roots`: the module and the callbacks, whose state the session tracks.
 - `snapshot`, `data`: the state of the loops and of the data loader after an optimizer step.
 - `validation`: the workers and generators of the validation loaders.
 - `resume`: that state in a checkpoint, and in a snapshot.
-- `resize`: the batches of the original ranks, for a group of another size.
+- `scaler`, `resize`: the batches of the original ranks, for a group of another size.
 - `shards`: one rank's part of the state under `ModelParallelStrategy`.
 - `files`: the checkpoints that the script itself saves.
 - `support`, `private_api`: the identity of a call, and the features that rule out a recovery from memory.
