@@ -1,10 +1,11 @@
-"""`ScriptStrategy`: the interface through which a `TrainingSession` applies `spec.strategy` to a script.
+"""`ScriptStrategy`: the interface through which a session's `Replicas` apply `spec.strategy` to a script.
 
 The implementation is in `strategies.script`. It is loaded by its name, because most scripts need none of its imports.
 """
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
@@ -16,11 +17,25 @@ from typing_extensions import override
 
 from disttrain_contract.combinations import script_errors
 from disttrain_contract.messages import StrategyReport
+from disttrain_contract.stall import Phase
 from disttrain_contract.strategy import ALL_REDUCE, SCRIPT_STRATEGY, StrategyConfig
+from disttrain_runtime.distributed.arrival import ArrivalMonitor
 from disttrain_runtime.distributed.group import Group
-from disttrain_runtime.errors import StrategyError
-from disttrain_runtime.recovery.client import TrainingCall
+from disttrain_runtime.errors import (
+    LaunchError,
+    PeerGoneError,
+    StrategyError,
+)
+from disttrain_runtime.rank.connection import Connection, report_fixed_workers
+from disttrain_runtime.recovery.client import (
+    TrainingCall,
+)
+from disttrain_runtime.recovery.sync.actions import SyncActions
 from disttrain_runtime.system.versions import describe_old_torch
+from disttrain_runtime.torch_compat.ddp import skip_equal_broadcast
+
+EPOCH_END_SECONDS = 30
+"""How long a rank with local steps waits for the others at the end of its epoch. This must not look like a hang."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -106,3 +121,83 @@ def create_script_strategy(config: StrategyConfig, call: TrainingCall, group: Gr
         return _SingleWorker(config)
     strategy: ScriptStrategy = resolve_name(SCRIPT_STRATEGY)(config, group)
     return strategy
+
+
+class Replicas:
+    """The copies of the model that the ranks of one training call train.
+
+    Attributes:
+        arrivals: Exists from the first local step until all ranks have ended theirs.
+    """
+
+    def __init__(self, connection: Connection, actions: SyncActions) -> None:
+        self._connection, self._heartbeat, self._run = connection, connection.heartbeat, connection.runtime.config.run
+        self._group, self._snapshots, self._status = actions.group, actions.snapshots, actions.status
+        self._point = actions.point
+        self.strategy = ScriptStrategy()
+        self.arrivals: ArrivalMonitor | None = None
+
+    def create_strategy(self, call: TrainingCall) -> None:
+        """Create the strategy that the job asks for, or raise `StrategyError`. Collective."""
+        self.strategy = create_script_strategy(self._run.strategy, call, self._group)
+        self._status.describe_strategy = self.strategy.describe
+        if self.strategy.note:
+            self._status.add_note(self.strategy.note)
+        if self.strategy.has_local_steps and self._group.world_size > 1:
+            self.arrivals = ArrivalMonitor(self._group)
+            self._point.before_barrier = self.arrivals.note_collective
+            # A checkpoint has the weights and the optimizers of each rank.
+            report_fixed_workers(self._group.world_size // self._group.local_world_size)
+
+    def refuse_independent_ranks(self, problem: str) -> None:
+        """Raise `LaunchError` because the ranks do not average their gradients, unless the job has asked for that."""
+        if not self._run.independent_workers:
+            raise LaunchError(f"{problem}, or set spec.independentWorkers if that is intended")
+
+    def end_epoch(self) -> None:
+        """Call `average`, unless the epochs of the ranks have proved to end at different steps."""
+        if self.arrivals is None or not (self.strategy.needs_average and self.strategy.are_epochs_aligned):
+            return
+        self._heartbeat.enter(Phase.BETWEEN_STEPS)
+        name = f"epochs/{self._connection.session_count}/{self._point.step}"
+        self.strategy.are_epochs_aligned = self.arrivals.wait(name, EPOCH_END_SECONDS)
+        if self.strategy.are_epochs_aligned:
+            self.average()
+        else:
+            self._status.add_note(
+                f"not all ranks have ended an epoch at the same step and within {EPOCH_END_SECONDS} s of each other, "
+                "so the replicas are no longer averaged there. Save the final model after the training loop"
+            )
+
+    def average(self) -> None:
+        """Give all ranks the same weights after local steps. Collective."""
+        if self.strategy.needs_average:
+            self._snapshots.finish_copy()
+            phase = self._heartbeat.phase
+            self._heartbeat.enter(Phase.EXCHANGING)
+            self.strategy.average_replicas()
+            self._heartbeat.enter(phase)
+
+    def keep_restored(self) -> AbstractContextManager[None]:
+        """Keep a DDP wrapper that is created inside the block from giving rank zero's local steps to all ranks."""
+        return skip_equal_broadcast(lambda _: True) if self.strategy.needs_average else nullcontext()
+
+    def wait_for_last_step(self) -> None:
+        """Wait until all ranks have ended their local steps, or raise `StrategyError` if one goes on. Collective."""
+        arrivals, self.arrivals = self.arrivals, None
+        if arrivals is None:
+            return
+        phase = self._heartbeat.phase
+        self._heartbeat.enter(Phase.EXCHANGING)
+        if arrivals.wait(f"ends/{self._connection.session_count}", math.inf):
+            self._heartbeat.enter(phase)
+            return
+        if not arrivals.is_overtaken:
+            raise PeerGoneError("a rank has failed before the end of training")
+        sync = self._run.strategy.synchronization
+        raise StrategyError(
+            f"rank {self._group.rank} has left the training loop after step {self._point.step}, but other ranks go on. "
+            f"With {sync.method}, the workers' replicas differ between two averages, and so does a decision such as "
+            "early stopping. Evaluate only at multiples of everySteps or after an epoch, decide from a value that "
+            "all_reduce has made equal on all ranks"
+        )

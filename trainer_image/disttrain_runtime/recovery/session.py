@@ -74,14 +74,13 @@ from disttrain_runtime.recovery.restore.script_group import has_replaced_frozen_
 from disttrain_runtime.recovery.saving.job_directory import open_job_directory
 from disttrain_runtime.recovery.saving.save import CheckpointSaver, Draft
 from disttrain_runtime.recovery.saving.script_save_meter import ScriptSaveMeter
-from disttrain_runtime.recovery.script_strategy import StrategyTarget
+from disttrain_runtime.recovery.script_strategy import Replicas, StrategyTarget
 from disttrain_runtime.recovery.snapshots.pod import get_pod_memory
 from disttrain_runtime.recovery.snapshots.snapshots import Snapshots
 from disttrain_runtime.recovery.status import CallStatus
 from disttrain_runtime.recovery.sync.actions import SyncActions
 from disttrain_runtime.recovery.sync.lockstep import Lockstep, RanksSeparatedError
 from disttrain_runtime.recovery.sync.points import SyncPoints
-from disttrain_runtime.recovery.sync.replicas import Replicas
 from disttrain_runtime.recovery.tracking.records import CheckedState
 from disttrain_runtime.recovery.tracking.tracker import StateRoots
 from disttrain_runtime.serialization.digests import compute_joint_checksum
@@ -593,7 +592,8 @@ class TrainingSession:
     def save_with_script(self, source: Path) -> AbstractContextManager[Draft | None]:
         """Make a checkpoint of the script's save to `source` inside the block, and take a snapshot. Collective.
 
-        The block gets a draft for further files, or None without a usable volume. Its errors are the script's.
+        The block gets a draft for further files, or None without a finite state or a usable volume. Its errors are the
+        script's.
         """
         self.stopper.cancel()
         return self._actions.save_with_script(source)

@@ -37,21 +37,14 @@ from disttrain_runtime.instrumentation.unprotected import ignore_training
 from disttrain_runtime.integrations.lightning import files, hparams, resize, resume, shards, snapshot, support
 from disttrain_runtime.integrations.lightning.data import DataTracker
 from disttrain_runtime.integrations.lightning.resume import ResumePoint
-from disttrain_runtime.integrations.lightning.resumer import FitResumer, skip_call
+from disttrain_runtime.integrations.lightning.resumer import CONNECTOR, STRATEGY, FitResumer, skip_call
 from disttrain_runtime.integrations.lightning.roots import InitialObjects, find_state_roots
 from disttrain_runtime.integrations.lightning.scaler import BatchScaler
 from disttrain_runtime.integrations.lightning.validation import ValidationLoaders, list_loaders
 from disttrain_runtime.rank.checks import Deviation
 from disttrain_runtime.rank.features import guard, switch_off
 from disttrain_runtime.rank.script_calls import forwards_calls
-from disttrain_runtime.recovery.client import (
-    Capture,
-    SaveReason,
-    SessionClient,
-    Start,
-    TrainingCall,
-    WeightReview,
-)
+from disttrain_runtime.recovery.client import Capture, SaveReason, SessionClient, Start, TrainingCall, WeightReview
 from disttrain_runtime.recovery.data.passes import OtherLoaders
 from disttrain_runtime.recovery.saving.save import Draft
 from disttrain_runtime.recovery.session import TrainingSession, connect_for_training
@@ -79,17 +72,6 @@ _TRAINER = Patch(
 )
 _SIGNALS = Patch(
     "lightning.pytorch.trainer.connectors.signal_connector:_SignalConnector.register_signal_handlers",
-    feature=Feature.LIGHTNING,
-    scope=Scope.BLOCK,
-)
-_CONNECTOR = Patch(
-    "lightning.pytorch.trainer.connectors.checkpoint_connector:_CheckpointConnector.dump_checkpoint",
-    feature=Feature.LIGHTNING,
-    scope=Scope.BLOCK,
-)
-_STRATEGY = Patch(
-    "lightning.pytorch.strategies:Strategy.{lightning_module_state_dict, optimizer_state, optimizer_step, "
-    "setup_optimizers}",
     feature=Feature.LIGHTNING,
     scope=Scope.BLOCK,
 )
@@ -186,16 +168,14 @@ class FitCall(SessionClient):
 
     def train(self, start: Start, run: Callable[..., Any], ckpt_path: Any, options: dict[str, Any]) -> Any:
         """Call Lightning's `run` from `start`, in place of the script's call with these arguments."""
-        trainer = self._trainer
+        trainer, strategy = self._trainer, self._trainer.strategy
         resumer = FitResumer(self._package, trainer, self._session, self._data, self._scaler, start, ckpt_path, options)
         self._resumer = resumer
         with ExitStack() as patches:
             path = resumer.attach(patches)
             patches.callback(self._scaler.proof.close)
             patches.enter_context(_TRAINER.apply(self._run_stage, owner=trainer, name="_run_stage"))
-            patches.enter_context(
-                _STRATEGY.apply(self._set_up_optimizers, owner=trainer.strategy, name="setup_optimizers")
-            )
+            patches.enter_context(STRATEGY.apply_each({"setup_optimizers": self._set_up_optimizers}, owner=strategy))
             # Lightning's handler communicates at whatever point the signal arrives, which can hang.
             patches.enter_context(_SIGNALS.apply(skip_call, owner=trainer._signal_connector))
             patches.enter_context(_FIT_LOOP.apply(resumer.set_up_data, owner=trainer.fit_loop, name="setup_data"))
@@ -227,7 +207,7 @@ class FitCall(SessionClient):
         readers: dict[str, Handler] = {"optimizer_state": lambda *_: {"state": {}, "param_groups": []}}
         if self._is_parallel:
             readers["lightning_module_state_dict"] = lambda _: shards.read_state_dict(self._model)
-        with _STRATEGY.apply_each(readers, owner=trainer.strategy):
+        with STRATEGY.apply_each(readers, owner=trainer.strategy):
             checkpoint = self._dump_checkpoint()
         weights = export_shard(self._model) if self._is_parallel else export_weights(self._model)
         shared = self._capture_shared()
@@ -261,7 +241,7 @@ class FitCall(SessionClient):
                 draft.catch_collective_errors(),
                 preserve_rng(),
                 shards.keep_optimizers_empty(trainer) if self._is_parallel else nullcontext(),
-                _CONNECTOR.apply(
+                CONNECTOR.apply(
                     lambda dump, *args, **kwargs: hparams.remove_credentials(trainer, dump(*args, **kwargs)),
                     owner=trainer._checkpoint_connector,
                     name="dump_checkpoint",
@@ -530,7 +510,7 @@ class FitCall(SessionClient):
         if not trainer.strategy.handles_gradient_accumulation:  # DeepSpeed counts the batches itself.
             # A loss that the script prints here would not belong to any step.
             with (
-                _STRATEGY.apply(_run_closure, owner=trainer.strategy, name="optimizer_step"),
+                STRATEGY.apply(_run_closure, owner=trainer.strategy, name="optimizer_step"),
                 redirect_stdout(io.StringIO()),
             ):
                 outputs = run()

@@ -28,10 +28,7 @@ from disttrain_runtime.recovery.client import (
 from disttrain_runtime.recovery.restore.load import convert_to_recovery_error
 from disttrain_runtime.recovery.session import TrainingSession
 from disttrain_runtime.recovery.state.buffers import fit_buffers, list_buffers
-from disttrain_runtime.recovery.state.rank_state import (
-    export_shard,
-    export_weights,
-)
+from disttrain_runtime.recovery.state.rank_state import export_shard, export_weights
 from disttrain_runtime.system.patching import Feature, Handler, Patch, Scope
 from disttrain_runtime.torch_compat.pytree import tree_map_only
 
@@ -39,14 +36,15 @@ _MEMORY_PATH = "<memory of this pod>"
 """Lightning calls the hooks of a resume only if it has a path, which it also prints."""
 _LOAD_PROBLEM = "the state in memory cannot be loaded"
 
-_CONNECTOR = Patch(
+CONNECTOR = Patch(
     "lightning.pytorch.trainer.connectors.checkpoint_connector:_CheckpointConnector.{restore_loops, "
-    "restore_datamodule, _restore_modules_and_callbacks, resume_start}",
+    "restore_datamodule, _restore_modules_and_callbacks, resume_start, dump_checkpoint}",
     feature=Feature.LIGHTNING,
     scope=Scope.BLOCK,
 )
-_STRATEGY = Patch(
-    "lightning.pytorch.strategies:Strategy.{load_checkpoint, load_model_state_dict, load_optimizer_state_dict}",
+STRATEGY = Patch(
+    "lightning.pytorch.strategies:Strategy.{load_checkpoint, load_model_state_dict, load_optimizer_state_dict, "
+    "lightning_module_state_dict, optimizer_state, optimizer_step, setup_optimizers}",
     feature=Feature.LIGHTNING,
     scope=Scope.BLOCK,
 )
@@ -115,17 +113,13 @@ class FitResumer:
                 "restore_loops": skip_call,
                 "restore_datamodule": self._restore_datamodule,
             }
-            patches.enter_context(_CONNECTOR.apply_each(steps, owner=trainer._checkpoint_connector))
+            patches.enter_context(CONNECTOR.apply_each(steps, owner=trainer._checkpoint_connector))
+            loads: dict[str, Handler] = {"load_optimizer_state_dict": skip_call} if has_optimizers(start) else {}
             if support.is_replicated(self.package, trainer.strategy):
-                patches.enter_context(
-                    _STRATEGY.apply(self._load_model, owner=trainer.strategy, name="load_model_state_dict")
-                )
-            if has_optimizers(start):
-                patches.enter_context(
-                    _STRATEGY.apply(skip_call, owner=trainer.strategy, name="load_optimizer_state_dict")
-                )
+                loads["load_model_state_dict"] = self._load_model
+            patches.enter_context(STRATEGY.apply_each(loads, owner=trainer.strategy))
         note: dict[str, Handler] = {"_restore_modules_and_callbacks": self._note_buffers}
-        patches.enter_context(_CONNECTOR.apply_each(note, owner=trainer._checkpoint_connector))
+        patches.enter_context(CONNECTOR.apply_each(note, owner=trainer._checkpoint_connector))
         return ckpt_path and str(ckpt_path)
 
     def _load_with_credentials(self, load: Handler, *args: Any, **kwargs: Any) -> None:
@@ -156,7 +150,7 @@ class FitResumer:
             # The set-up hooks must see the initial weights, as they did the first time.
             with (
                 self._provide_checkpoint((export_shard if self._is_parallel else export_weights)(self._model)),
-                _STRATEGY.apply(skip_call, owner=self.trainer.strategy, name="load_model_state_dict"),
+                STRATEGY.apply(skip_call, owner=self.trainer.strategy, name="load_model_state_dict"),
             ):
                 restore(*args, **kwargs)
             self.trainer._checkpoint_connector._ckpt_path = self.ckpt_path
@@ -193,7 +187,7 @@ class FitResumer:
         with convert_to_recovery_error(_LOAD_PROBLEM):
             checkpoint = resume.unpack_objects(self._packed, weights)
             resume.add_rank_zero_entries(checkpoint, self.session.group)
-            with _STRATEGY.apply(lambda *_, **__: checkpoint, owner=self.trainer.strategy, name="load_checkpoint"):
+            with STRATEGY.apply(lambda *_, **__: checkpoint, owner=self.trainer.strategy, name="load_checkpoint"):
                 yield
 
     @contextmanager
@@ -205,7 +199,7 @@ class FitResumer:
                 load = partial(
                     shards.load_checkpoint, trainer, point.supplement, point.world_size != trainer.world_size
                 )
-                patches.enter_context(_STRATEGY.apply(load, owner=trainer.strategy, name="load_checkpoint"))
+                patches.enter_context(STRATEGY.apply(load, owner=trainer.strategy, name="load_checkpoint"))
             yield
 
     def _restore_datamodule(self, restore: Callable[[], None]) -> None:

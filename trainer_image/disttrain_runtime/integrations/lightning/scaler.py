@@ -14,10 +14,7 @@ from disttrain_runtime.integrations.lightning import resize, resume, snapshot
 from disttrain_runtime.integrations.lightning.resume import ResumePoint
 from disttrain_runtime.rank.checks import Check, Deviation
 from disttrain_runtime.recovery.checks.resize_proof import ResizeProof
-from disttrain_runtime.recovery.client import (
-    Start,
-    is_from_memory,
-)
+from disttrain_runtime.recovery.client import Start, is_from_memory
 from disttrain_runtime.recovery.global_batch import REGROUPED, UNKNOWN_BATCH
 from disttrain_runtime.recovery.session import TrainingSession
 from disttrain_runtime.torch_compat.optimizers import get_scheduled_rate

@@ -13,12 +13,7 @@ from typing import Any
 
 from disttrain_contract.stall import Phase
 from disttrain_runtime.checkpoint.framework import FrameworkCheckpoints
-from disttrain_runtime.errors import (
-    RecoveryError,
-    StateVersionError,
-    is_device_failure,
-    is_peer_failure,
-)
+from disttrain_runtime.errors import RecoveryError, StateVersionError, is_device_failure, is_peer_failure
 from disttrain_runtime.rank import script_files
 from disttrain_runtime.recovery.client import (
     Finished,

@@ -150,6 +150,33 @@ class _ShardedSave:
     upload: FileUpload | None = None
 
 
+class WriteErrors:
+    """Keeps the `first` error of this rank in one save, which fails that save instead of the script."""
+
+    first: Exception | None = None
+
+    @property
+    def code(self) -> int:
+        """Its errno, -1 for another error, or 0."""
+        return (getattr(self.first, "errno", None) or -1) if self.first else 0
+
+    @contextmanager
+    def catch(self) -> Iterator[None]:
+        """Let an error inside the block fail the current save instead of the script."""
+        try:
+            yield
+        except Exception as error:
+            if isinstance(error, StorageError) or is_peer_failure(error) or is_device_failure(error):
+                raise
+            self.record(error)
+
+    def record(self, error: Exception) -> None:
+        """Log an error, and keep it unless there is an earlier one."""
+        if getattr(error, "errno", None) != errno.ECANCELED:  # A newer state takes its place.
+            logger.warning("this rank's files of the checkpoint were not saved: %s", error)
+        self.first = self.first or error.with_traceback(None)  # Its frames hold the gathered state.
+
+
 class CheckpointSaver:
     """The saves of one training call. The constructor is a collective.
 
@@ -177,7 +204,7 @@ class CheckpointSaver:
         self._checkpoints = checkpoints
         self._state = state
         self._directory = directory
-        self._write_error: Exception | None = None
+        self.errors = WriteErrors()
         self._failed_upload: MirrorResponse | None = None
         self.job_dir = runtime.config.job_dir
         self.is_spread = False
@@ -209,7 +236,7 @@ class CheckpointSaver:
         self._heartbeat.enter(Phase.SAVING)
         began = time.monotonic()
         draft = self._create_draft(step)
-        self._write_error = None
+        self.errors.first = None
         writes_replicas = group.is_rank_zero and not self._state.is_sharded
         tensors = self._open_source(snapshot) if writes_replicas else LIVE_TENSORS
         deferred = DeferredFiles()
@@ -218,7 +245,7 @@ class CheckpointSaver:
         elif draft is not None and writes_replicas and is_finished:  # Otherwise training need not wait for the disk.
             deferred = ImmediateFiles(draft, draft.with_name(step_dir_name(step)))
         with self._gather_files(draft, source) as gathered:
-            with self.catch_write_errors() if source is None else ExitStack():
+            with self.errors.catch() if source is None else ExitStack():
                 yield self._open_draft(draft, deferred, is_finished=is_finished) if draft is not None else None
             if draft is not None:
                 self._add_records(draft, deferred, snapshot, tensors)
@@ -227,7 +254,7 @@ class CheckpointSaver:
             stalled = time.monotonic() - began if source is None else 0.0
             confirm = _get_confirmation(snapshot)
             save = _ShardedSave(draft, step, _NO_FILES, stalled, confirm, is_finished, is_gathered=True)
-            if snapshot is not None and deferred.files and self._write_error is None:
+            if snapshot is not None and deferred.files and self.errors.first is None:
                 save.stalled_seconds += snapshot.added_seconds
                 save.written = checkpoints.write_files(draft, deferred.files, draft.with_name(step_dir_name(step)))
                 self._write = _Write(save.written, reads_snapshot=True)
@@ -253,7 +280,7 @@ class CheckpointSaver:
         if snapshot is not None and self._group.all_reduce_max([bool(deferred.files)])[0]:
             checked = snapshot.checked
         build_records = self._state.prepare_save(self._group, checked, tensors if deferred.files else LIVE_TENSORS)
-        with self.catch_write_errors():
+        with self.errors.catch():
             if deferred.files:
                 deferred.files |= build_records()
             else:
@@ -272,10 +299,8 @@ class CheckpointSaver:
             is_result=is_finished,
             has_own_optimizers=state.has_own_tensors and not state.are_optimizers_equal and not state.is_sharded,
             deferred=deferred,
-            catch_write_errors=self.catch_write_errors,
-            catch_collective_errors=partial(
-                catch_collective_errors, path, self._group.world_size, self._record_write_error
-            ),
+            catch_write_errors=self.errors.catch,
+            catch_collective_errors=partial(catch_collective_errors, path, self._group.world_size, self.errors.record),
         )
 
     def _commit(self, save: _ShardedSave, source: Path | None, gathered: Sequence[Gathered]) -> None:
@@ -287,10 +312,10 @@ class CheckpointSaver:
             self._record_script_checkpoint(save, source)
         if self.is_spread and (group.is_rank_zero or any(each.kept for each in gathered)):
             names = None if group.is_rank_zero else gathered[0].kept
-            with self.catch_write_errors():
+            with self.errors.catch():
                 save.written.result()  # The upload needs all files, and an incomplete one must not be sealed.
                 save.written = checkpoints.seal_files(save.draft, source, names, is_finished=save.is_finished)
-        problem = _find_write_error(group.all_gather_int(self._errno))
+        problem = _find_write_error(group.all_gather_int(self.errors.code))
         if self.is_spread and not problem:
             self._sharded = save
             if save.is_finished:
@@ -301,7 +326,7 @@ class CheckpointSaver:
         elif problem:
             self.cancel()
             futures.wait([save.written])  # The thread must not create files in a draft that is being deleted.
-            checkpoints.abandon(save.draft, save.step, self._write_error or problem, save.stalled_seconds)
+            checkpoints.abandon(save.draft, save.step, self.errors.first or problem, save.stalled_seconds)
         else:
             checkpoints.commit(
                 save.draft,
@@ -355,7 +380,7 @@ class CheckpointSaver:
         Args:
             step: The number of completed steps.
             snapshot: The snapshot of this step. Without one, this returns when the files are written.
-            build: Returns this rank's files. It may use `catch_write_errors`.
+            build: Returns this rank's files. It may use `errors.catch`.
             is_finished: Whether this is the result of a script's call.
         """
         group = self._group
@@ -402,20 +427,20 @@ class CheckpointSaver:
             self.check_result()
 
     def _abandon_after_error(self, draft: Path, step: int) -> bool:
-        problem = _find_write_error(self._group.all_gather_int(self._errno))
+        problem = _find_write_error(self._group.all_gather_int(self.errors.code))
         if problem and self._group.is_rank_zero:
-            self._checkpoints.abandon(draft, step, self._write_error or problem)
+            self._checkpoints.abandon(draft, step, self.errors.first or problem)
         return bool(problem)
 
     def _build_files(
         self, snapshot: TakenSnapshot | None, build: Callable[[TensorSource], Mapping[str, CheckpointFile]]
     ) -> dict[str, CheckpointFile]:
-        self._write_error = None
+        self.errors.first = None
         source = self._open_source(snapshot)
         with reuse_hashes(snapshot.hashes if snapshot else None):
             files = dict(build(source))
             build_records = self._state.prepare_save(self._group, snapshot.checked if snapshot else None, source)
-            with self.catch_write_errors():
+            with self.errors.catch():
                 files |= build_records()
         return files
 
@@ -482,13 +507,13 @@ class CheckpointSaver:
         while self.poll_shards(_POLL_SECONDS):
             pass
         self._sharded = None
-        self._write_error = None
+        self.errors.first = None
         entries = []
-        with self.catch_write_errors():
+        with self.errors.catch():
             entries = list(save.written.result())
         upload = (save.upload and save.upload.result) or MirrorResponse()
         idle = max(0.0, time.monotonic() - self._write.ended) if save.upload is None else 0.0
-        own = _ShardReport(self._errno, entries, upload.reason, upload.message, idle)
+        own = _ShardReport(self.errors.code, entries, upload.reason, upload.message, idle)
         reports = self._group.gather(own)
         lost = ""
         if not self._directory.is_shared and not save.is_gathered:
@@ -501,7 +526,7 @@ class CheckpointSaver:
         uploads = (MirrorResponse(reason=report.upload_reason, message=report.upload_message) for report in reports)
         failed = self._failed_upload = next((each for each in uploads if each.reason), None)
         lost = f"a pod could not upload its files, because {failed.message}" if failed else lost
-        if problem := self._write_error or _find_write_error([report.errno for report in reports]) or lost:
+        if problem := self.errors.first or _find_write_error([report.errno for report in reports]) or lost:
             self._checkpoints.abandon(save.draft, save.step, problem, save.stalled_seconds)
             return
         files = [entry for report in reports for entry in report.entries]
@@ -562,10 +587,6 @@ class CheckpointSaver:
         self._checkpoints.poll()
         return is_idle
 
-    @property
-    def _errno(self) -> int:
-        return (getattr(self._write_error, "errno", None) or -1) if self._write_error else 0
-
     @contextmanager
     def _gather_files(self, draft: Path | None, source: Path | None) -> Iterator[list[Gathered]]:
         """Without a volume, move the small new files to rank zero's pod after the block. Collective.
@@ -582,7 +603,7 @@ class CheckpointSaver:
         before = list_signatures(source) if source is not None and is_private and self._owns_job_dir else {}
         if not all(self._group.all_gather_int(is_private)):
             source = None
-        with self.catch_write_errors():
+        with self.errors.catch():
             draft.mkdir(parents=True, exist_ok=True)
         yield gathered
         gathered += [
@@ -590,28 +611,13 @@ class CheckpointSaver:
             self._directory.gather(draft),
         ]
         if problem := gathered[0].problem or gathered[1].problem:
-            self._write_error = self._write_error or RuntimeError(problem)
+            self.errors.first = self.errors.first or RuntimeError(problem)
 
     def _delete_drafts(self, draft: Path) -> None:
         """Delete a draft in a pod that never commits it, and the drafts that failed groups have left there."""
         if not self._directory.is_shared and self._owns_job_dir:
             for path in draft.parent.glob(f"{WRITING}*"):
                 shutil.rmtree(path, ignore_errors=True)
-
-    @contextmanager
-    def catch_write_errors(self) -> Iterator[None]:
-        """Let an error inside the block fail the current save instead of the script."""
-        try:
-            yield
-        except Exception as error:
-            if isinstance(error, StorageError) or is_peer_failure(error) or is_device_failure(error):
-                raise
-            self._record_write_error(error)
-
-    def _record_write_error(self, error: Exception) -> None:
-        if getattr(error, "errno", None) != errno.ECANCELED:  # A newer state takes its place.
-            logger.warning("this rank's files of the checkpoint were not saved: %s", error)
-        self._write_error = self._write_error or error.with_traceback(None)  # Its frames hold the gathered state.
 
 
 def _get_confirmation(snapshot: TakenSnapshot | None) -> Callable[[], object]:
@@ -634,7 +640,7 @@ def write_directly(directory: Path, files: Mapping[str, CheckpointFile]) -> None
 
 
 def _find_write_error(codes: Sequence[int]) -> OSError | str | None:
-    """Return the first error of a save, given each rank's errno, -1 for another error, or 0."""
+    """Return the first error of a save, given each rank's `WriteErrors.code`."""
     for rank, code in enumerate(codes):
         if code:
             message = f"rank {rank} could not write its files"

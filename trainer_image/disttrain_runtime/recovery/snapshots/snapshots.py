@@ -25,18 +25,10 @@ from disttrain_runtime.rank.runtime import RankRuntime
 from disttrain_runtime.recovery.client import TrainingCall
 from disttrain_runtime.recovery.snapshots.allocation import Allocation
 from disttrain_runtime.recovery.snapshots.background import BackgroundCopy
-from disttrain_runtime.recovery.snapshots.budget import (
-    MemoryBudget,
-)
+from disttrain_runtime.recovery.snapshots.budget import MemoryBudget
 from disttrain_runtime.recovery.snapshots.pod import PodMemory
-from disttrain_runtime.recovery.snapshots.saved import (
-    CALL_KEY,
-    SavedSnapshot,
-)
-from disttrain_runtime.recovery.snapshots.schedule import (
-    SnapshotHistory,
-    SnapshotSchedule,
-)
+from disttrain_runtime.recovery.snapshots.saved import CALL_KEY, SavedSnapshot
+from disttrain_runtime.recovery.snapshots.schedule import SnapshotHistory, SnapshotSchedule
 from disttrain_runtime.recovery.snapshots.state_file import StateFile
 from disttrain_runtime.recovery.tracking.records import CheckedState
 from disttrain_runtime.system.patching import Feature

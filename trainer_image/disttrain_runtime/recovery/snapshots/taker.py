@@ -37,23 +37,12 @@ from disttrain_runtime.recovery.client import Capture, SessionClient
 from disttrain_runtime.recovery.saving.save import TakenSnapshot
 from disttrain_runtime.recovery.snapshots.allocation import Allocation
 from disttrain_runtime.recovery.snapshots.background import BackgroundCopy, CopyOutcome, DeferredCheck
-from disttrain_runtime.recovery.snapshots.budget import (
-    PlanDecision,
-)
+from disttrain_runtime.recovery.snapshots.budget import PlanDecision
 from disttrain_runtime.recovery.snapshots.deferred import DeferredState, TensorSelector, find_blocker
 from disttrain_runtime.recovery.snapshots.pending import PendingCopy
 from disttrain_runtime.recovery.snapshots.placement import SMALL_PART_BYTES
-from disttrain_runtime.recovery.snapshots.saved import (
-    CALL_KEY,
-    CHECKED_KEY,
-    CHECKSUMS_KEY,
-    POSITION_KEY,
-    STATE_KEY,
-)
-from disttrain_runtime.recovery.snapshots.schedule import (
-    Blocker,
-    SnapshotHistory,
-)
+from disttrain_runtime.recovery.snapshots.saved import CALL_KEY, CHECKED_KEY, CHECKSUMS_KEY, POSITION_KEY, STATE_KEY
+from disttrain_runtime.recovery.snapshots.schedule import Blocker, SnapshotHistory
 from disttrain_runtime.recovery.snapshots.snapshots import Snapshots
 from disttrain_runtime.recovery.snapshots.writer import ReadDigests, SnapshotWriter, WritePlan
 from disttrain_runtime.recovery.sync.comparison import start_comparison

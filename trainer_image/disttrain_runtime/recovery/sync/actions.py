@@ -284,12 +284,7 @@ class SyncActions:
 
     @contextmanager
     def save_with_script(self, source: Path) -> Iterator[Draft | None]:
-        """Make a checkpoint of what the script saves to `source` inside the block, and then take a snapshot.
-
-        Yields:
-            The draft of the checkpoint, for further files. It is None if the state is not finite or no volume is
-            usable.
-        """
+        """Make a checkpoint of what the script saves to `source` inside the block, and then take a snapshot."""
         phase = self.runtime.heartbeat.phase
         self.advance_test(must_decide=True)  # This ends the process if the live state must not be saved.
         self.requests.is_commit_requested = False

@@ -88,18 +88,7 @@ class SyncPoints:
     # Every sync point
 
     def run(self, *, script_saves: bool, is_last: bool, needs_snapshot: bool = False, postpones: bool = False) -> None:
-        """Pass a sync point, and review, take a snapshot, save, report or stop there if that is due.
-
-        Args:
-            script_saves: Whether the script saves this step itself, which takes the place of a periodic checkpoint.
-            is_last: Whether training ends here, so that the result is saved next.
-            needs_snapshot: Whether the steps so far must not be repeated, as before a private model is evaluated.
-            postpones: Whether this rank cannot resume well here, and wants all but a review to wait for the next point.
-
-        Raises:
-            TrainingStopped: The group has stopped, because this rank received SIGTERM.
-            PeerStoppedError: It has stopped for another rank.
-        """
+        """Pass a sync point, as `TrainingSession.sync` describes."""
         runtime = self._runtime
         self._point.count += 1
         step_seconds = self._point.step_seconds = self._measure_step()

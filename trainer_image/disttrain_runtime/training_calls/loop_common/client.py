@@ -179,7 +179,7 @@ class LoopClient(SessionClient):
     ) -> dict[str, CheckpointFile]:
         rank = self._session.group.rank
         built = {}
-        with saver.catch_write_errors():
+        with saver.errors.catch():
             captured = request.snapshot or self.capture()
             built[files.POSITION_FILE.format(rank)] = CheckpointFile([to_bytes(captured.position["loops"])])
             if rank == 0 or self._shard is not None:
