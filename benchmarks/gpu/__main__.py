@@ -1,4 +1,4 @@
-"""`gpu_copy_share` on a machine with a GPU, and otherwise `snapshot_host_share` on the simulated one."""
+"""The `gpu_*` targets on a machine with a GPU, and otherwise `snapshot_host_share` on the simulated one."""
 
 from __future__ import annotations
 
@@ -8,16 +8,17 @@ import os
 import subprocess
 import sys
 from collections.abc import Mapping
+from dataclasses import replace
 from statistics import median
 from typing import Any
 
+from benchmarks.gpu.training import COMMAND, SECONDS, measure_training
 from benchmarks.scripts.results import TargetResult, announce_result
 from benchmarks.targets import is_met
 from disttrain.local.environment import list_gpus
 from support.gpu.simulator import build_simulator_environment
 from support.harness.local_run import build_environment
 
-COMMAND = "make bench NAME=gpu"
 HOST_TARGET = "<= 0.01"
 COPY_TARGET = ">= 0.8"
 
@@ -54,17 +55,34 @@ def summarize_seconds(times: Mapping[str, Any]) -> TargetResult:
     )
 
 
+def measure_copies(environment: Mapping[str, str]) -> Any:
+    """Return the measurements of `copies.py`."""
+    command = [sys.executable, "-m", "benchmarks.gpu.copies"]
+    return json.loads(subprocess.run(command, env=environment, check=True, stdout=subprocess.PIPE).stdout)
+
+
 def main() -> None:
     """Run the benchmark."""
-    argparse.ArgumentParser(description=__doc__).parse_args()
-    has_gpu = bool(list_gpus(os.environ))
-    env = os.environ if has_gpu else build_environment(build_simulator_environment(1))
-    command = [sys.executable, "-m", "benchmarks.gpu.copies"]
-    measured = json.loads(subprocess.run(command, env=env, check=True, stdout=subprocess.PIPE).stdout)
-    if has_gpu:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--cpu", action="store_true", help="try the jobs with tiny models, and record nothing")
+    parser.add_argument("--seconds", type=float, default=SECONDS, help="of a timed period; others are not recorded")
+    options = parser.parse_args()
+    hardware = None
+    if options.cpu:
+        os.environ["CUDA_VISIBLE_DEVICES"] = ""
+    elif gpus := list_gpus(os.environ):
+        os.environ["CUDA_VISIBLE_DEVICES"] = gpus[0]
+        measured = measure_copies(os.environ)
+        if not (hardware := measured.get("on")):
+            raise SystemExit("The GPU of this environment is simulated. Use a real one, or pass --cpu.")
         announce_result("gpu_copy_share", summarize_seconds(measured), is_full_run=True)
     else:
-        announce_result("snapshot_host_share", summarize_bytes(measured), is_full_run=True)
+        counts = measure_copies(build_environment(build_simulator_environment(1)))
+        announce_result("snapshot_host_share", summarize_bytes(counts), is_full_run=True)
+        return
+    for name, result in measure_training(options.seconds):
+        note = f"{result.ours} against {result.baseline}, on {hardware or 'the CPU'}. {result.note}".rstrip()
+        announce_result(name, replace(result, note=note), is_full_run=bool(hardware) and options.seconds == SECONDS)
 
 
 if __name__ == "__main__":

@@ -6,6 +6,7 @@ The simulated GPU counts bytes, and a real one is timed.
 from __future__ import annotations
 
 import json
+import subprocess
 import time
 from collections.abc import Callable
 from functools import partial
@@ -83,7 +84,8 @@ def time_copies(rank: Rank) -> dict[str, Any]:
         ours.append(measure_seconds(partial(rank.copy, rank.hash_state())))
         plain.append(measure_seconds(partial(pinned.copy_, source, non_blocking=True)))
     restore = measure_seconds(rank.restore)
-    hardware = f"{torch.get_device_module().get_device_name()}, torch {torch.__version__}"
+    driver = subprocess.check_output(["nvidia-smi", "--query-gpu=driver_version", "--format=csv,noheader"], text=True)
+    hardware = f"{torch.get_device_module().get_device_name()}, driver {driver.split()[0]}, torch {torch.__version__}"
     return {"bytes": source.nbytes, "first": first, "ours": ours, "plain": plain, "restore": restore, "on": hardware}
 
 
