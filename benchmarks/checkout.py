@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import compileall
 import hashlib
 import os
 import subprocess
@@ -15,14 +14,9 @@ _ROOTS = ("operator", "trainer_image")
 
 def build_environment(checkout: Path) -> dict[str, str]:
     """Return an environment in which Python imports disttrain from the checkout."""
-    path = os.pathsep.join(str(checkout / root) for root in ("", "operator", "trainer_image"))
+    roots = [str(checkout / root) for root in ("", *_ROOTS)]
+    path = os.pathsep.join(filter(None, [*roots, os.environ.get("PYTHONPATH")]))
     return {**os.environ, "PYTHONPATH": path, "OMP_NUM_THREADS": "1", "OPENBLAS_NUM_THREADS": "1"}
-
-
-def compile_sources(checkout: Path) -> None:
-    """Write the bytecode that an installed disttrain has, so that a timed start does not include its compilation."""
-    for root in _ROOTS:
-        compileall.compile_dir(checkout / root, quiet=1)
 
 
 def name_version() -> str:

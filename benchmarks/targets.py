@@ -1,4 +1,4 @@
-"""Record results in `results/targets.json`, and regenerate their tables in `docs/benchmarks.md` and `README.md`.
+"""Record results in `results/targets.json`, and regenerate their tables in the manual and the READMEs.
 
 `python -m benchmarks.targets` only regenerates the tables.
 """
@@ -15,47 +15,38 @@ from typing import Any
 TARGETS = Path(__file__).parent / "results" / "targets.json"
 PAGE = Path(__file__).parents[1] / "docs" / "benchmarks.md"
 README = Path(__file__).parent / "README.md"
+FRONT_PAGE = Path(__file__).parents[1] / "README.md"
 SUMMARIES = {
     "protection": {
-        "whole_job_time": "A job with 1 GB of state and no fault, from its launch to its exit",
-        "checkpoint_cost": "The time that a periodic checkpoint of 1 GB adds to training",
-        "loop_step_time": "A short step of a DDP loop with `resumeLoops`",
-        "api_step_time": "A short step with `protect`",
-        "lora_snapshot_bytes": "The size of a snapshot with LoRA",
-    },
-    "restarts": {
-        "dead_node_vs_jobset": "The loss of a job's only node",
-        "fix_to_step": "From a corrected script to its first new step, for a Trainer with 1 GB of state",
-        "spot_time_vs_fixed": "The duration of an elastic job on spot nodes",
-        "bucket_restore_time": "A restore of 2 GB from a bucket with 40 MB/s for each connection",
+        "gpu_step_time": "A step on one GPU, for the worst of three programs",
+        "gpu_snapshot_cost": "The training time that a snapshot of a Llama with 1.1 billion parameters costs",
+        "gpu_kill_cost": "The time that this Llama loses to a kill",
+        "gpu_copy_share": "The copy of a snapshot from a GPU",
+        "loop_step_time": "A very short step of a DDP loop with `resumeLoops`",
+        "python_state_cost": "A snapshot of a million small dicts",
+        "device_waits": "Added waits for the simulated GPU, apart from snapshots and saves",
     },
     "scale": {
-        "transfer_time": "The slowest copy of 300 MB or 5,000 small files, to or from a volume",
-        "input_fetch_time": "An input of 2 GB for four pods, from a bucket with 40 MB/s for each connection",
         "pods_vs_jobset": "Creating the pods of many jobs",
         "large_job_recovery": "The operator's part of a recovery, with simulated workers",
+        "operator_memory_mib": "The operator's memory",
     },
 }
 """The tables of `PAGE` that compare disttrain with a baseline, with the label of each target in them."""
+HEADLINES = {
+    "loop_step_time": "A very short step without failures",
+    "lost_time_vs_torchrun": "Time lost to a kill every two minutes, with 1 GB of state",
+}
+"""The results that `FRONT_PAGE` repeats."""
 COUNTS = {
     "healed_share": "Trainer and loop jobs that healed one of the 13 faults, with torchrun's weights",
     "false_actions": "Healthy programs that look faulty and were harmed",
-    "exact_share": "Recoveries of the tested libraries that were bit-identical",
-    "silent_optimizers": "Optimizers that were restored wrongly without a report",
     "worse_than_torchrun": "Generated scripts that ended worse than under torchrun",
     "wrong_successes": "Generated scripts that succeeded with a wrong result",
     "continued_share": "Generated scripts that ended right without going back beyond their last snapshot",
     "needless_stops": "Healthy programs that a fault ended, or sent back beyond their last snapshot",
     "first_try_share": "Public programs that continued through a kill and a stop at their first try, and ended right",
-    "first_try_wrong_successes": "Those that succeeded with other weights",
-    "wrong_splits": "Generated tasks that a split trained wrongly",
-    "split_share": "Share of those without any coupling that were accepted and matched",
-    "bug_attempts": "The cost of ten kinds of bug, in the set-up, a step, an evaluation or the final save",
-    "jobs_lost_to_services": "Jobs that were lost to passing errors of a bucket",
-    "false_input_warnings": "Jobs with a wrong or a missing warning about slow data loading",
-    "wrong_blames": "Simulated histories, of 2,000, in which a healthy node was blamed",
-    "unhealed_histories": "Simulated histories that were not healed",
-    "planner_mutants_caught": "Random mutants of the planner that its unit tests caught",
+    "first_try_wrong_successes": "Public programs that succeeded with other weights",
 }
 """The labels of the targets that count right or wrong outcomes."""
 _COMPARISONS = {"<=": operator.le, ">=": operator.ge}
@@ -70,6 +61,11 @@ def is_met(value: float, target: str) -> bool:
 def read_version() -> str:
     """Return the version of this checkout, which an installed package may not have."""
     return str(tomllib.loads((Path(__file__).parents[1] / "pyproject.toml").read_text())["project"]["version"])
+
+
+def format_version() -> str:
+    """Return the line that ends a generated block whose table has no column for the version."""
+    return f"Measured on version {read_version()}.\n\n"
 
 
 def record_target(name: str, value: float, target: str | None, **details: Any) -> None:
@@ -91,9 +87,10 @@ def record_target(name: str, value: float, target: str | None, **details: Any) -
 
 
 def write_tables(results: Mapping[str, Mapping[str, Any]]) -> None:
-    """Write the tables of both pages."""
+    """Write the tables of all pages."""
     replace_block(PAGE, "correctness", f"\n{format_counts(results)}\n")
     replace_block(README, "missed", f"\n{format_misses(results)}\n")
+    replace_block(FRONT_PAGE, "headlines", f"\n{format_headlines(results)}\n")
     for block, labels in SUMMARIES.items():
         replace_block(PAGE, block, f"\n{format_summary(results, labels)}\n")
 
@@ -110,6 +107,13 @@ def format_summary(results: Mapping[str, Mapping[str, Any]], labels: Mapping[str
     found = [(label, results[name]) for name, label in labels.items() if name in results]
     rows = [(label, row["ours"], row["baseline"], row["n"], *_format_origin(row)) for label, row in found]
     return _format_table(("Measurement", "disttrain", "Compared with", "Runs", "Version", "Command"), rows)
+
+
+def format_headlines(results: Mapping[str, Mapping[str, Any]]) -> str:
+    """Format the results in `HEADLINES`."""
+    fields = ("ours", "baseline", "version")
+    rows = [(label, *(results[name][field] for field in fields)) for name, label in HEADLINES.items()]
+    return _format_table(("Measurement", "disttrain", "Compared with", "Version"), rows)
 
 
 def format_counts(results: Mapping[str, Mapping[str, Any]]) -> str:

@@ -1,4 +1,4 @@
-"""`healed_share`, `hang_recovery` and `false_actions`: faults and healthy programs with default settings."""
+"""`healed_share` and `false_actions`: faults and healthy programs with default settings."""
 
 from __future__ import annotations
 

@@ -1,28 +1,28 @@
-"""`faults_matched_share` and `kill_cost_vs_jobset`: a loop under each fault, on disttrain and on JobSet."""
+"""`faults_matched_share`: a loop under each fault, on disttrain and on JobSet."""
 
 from __future__ import annotations
 
 import argparse
 import json
-import random
 from collections import deque
 from dataclasses import asdict, replace
 
 from benchmarks.faults.cases import FAULTS
 from benchmarks.faults.comparison import (
+    HEADLINE_FAULTS,
     INVALID,
-    compute_kill_cost,
     compute_matched_share,
+    format_summary,
     format_table,
     judge_outcome,
 )
 from benchmarks.faults.jobs import Disttrain, System
 from benchmarks.faults.outcomes import Outcome
-from benchmarks.faults.rivals import SHORT_TOLERATION_SECONDS, JobSet, install_jobset, install_rivals
+from benchmarks.faults.rivals import SHORT_TOLERATION_SECONDS, JobSet, install_rivals
 from benchmarks.faults.runner import OUTPUT, OutcomeStore, run_cases
 from benchmarks.report import RESULTS
 from benchmarks.scripts.results import read_commit, record_result
-from benchmarks.targets import PAGE, replace_block
+from benchmarks.targets import FRONT_PAGE, PAGE, format_version, replace_block
 
 SYSTEMS: dict[str, System] = {
     "disttrain": Disttrain(),
@@ -31,40 +31,20 @@ SYSTEMS: dict[str, System] = {
 }
 TRIALS = 3
 TABLE_FILE = RESULTS / "rivals.json"
-KILLS = 10
-KILL_STEPS = (15, 45)
-"""The range of the step after which the next poll, which comes within 3 s, kills a rank."""
-
-
-def compare_kills(commit: str) -> None:
-    """Kill one rank in each of ten jobs of both systems, so that no job has learned a failure rate."""
-    rng, names = random.Random(0), ("disttrain", "torchrun")
-    cases = [replace(FAULTS["killed-rank"], steps=60, fault_step=rng.randint(*KILL_STEPS)) for _ in range(KILLS)]
-    runs = {f"{name}/kill-{n}": (SYSTEMS[name], case) for n, case in enumerate(cases) for name in names}
-    with install_jobset(OUTPUT / "jobset.log"):
-        finished = run_cases(runs, concurrency=1, stagger_seconds=0)
-    (RESULTS / "kill_cost_vs_jobset.json").write_text(json.dumps(finished, default=asdict, indent=1) + "\n")
-    result = compute_kill_cost(*([finished[f"{name}/kill-{n}"] for n in range(KILLS)] for name in names))
-    print(f"kill_cost_vs_jobset: {result.value:.3f}, {result.ours} against {result.baseline}. {result.note}")
-    record_result("kill_cost_vs_jobset", result, commit)
 
 
 def main() -> None:
-    """Run the kills and the table of faults, or one of them."""
+    """Run the benchmark."""
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("part", nargs="?", choices=("kills", "table"), help="by default, both")
     parser.add_argument("--faults", nargs="+", choices=FAULTS, default=list(FAULTS))
-    parser.add_argument("--trials", type=int, default=TRIALS, help="only the default number gives the target")
+    parser.add_argument("--trials", type=int, default=TRIALS, help="the jobs for each cell of the table")
     parser.add_argument("--resume", action="store_true", help="run only the jobs that the last table did not finish")
     parser.add_argument("--jobs", type=int, default=6, help="how many jobs with long waits run at the same time")
     # By then, the previous job has had its fault.
     parser.add_argument("--stagger", type=float, default=50, help="the least number of seconds between their starts")
     options = parser.parse_args()
     OUTPUT.mkdir(parents=True, exist_ok=True)
-    if options.part in (None, "kills"):
-        compare_kills(read_commit())
-    if options.part in (None, "table"):
-        compare_faults(options, read_commit())
+    compare_faults(options, read_commit())
 
 
 def run_trial(trial: int, options: argparse.Namespace, store: OutcomeStore) -> dict[str, dict[str, Outcome]]:
@@ -102,9 +82,10 @@ def compare_faults(options: argparse.Namespace, commit: str) -> None:
             print(format_table(outcomes))
             if is_recorded:
                 TABLE_FILE.write_text(json.dumps(outcomes, default=asdict, indent=1) + "\n")
-                replace_block(PAGE, "rivals", f"\n{format_table(outcomes)}\n")
+                replace_block(PAGE, "rivals", format_summary(outcomes) + format_version())
+                replace_block(FRONT_PAGE, "rivals", format_summary(outcomes, HEADLINE_FAULTS) + format_version())
     print(f"The status, the events and the logs of each job are in {OUTPUT}.")
-    if is_recorded and options.trials == TRIALS:
+    if is_recorded:
         record_result("faults_matched_share", compute_matched_share(outcomes), commit)
 
 

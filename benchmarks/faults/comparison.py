@@ -1,11 +1,11 @@
-"""Turns the outcomes of the three systems into one table and two targets. Does no I/O."""
+"""Turns the outcomes of the three systems into one table and its target. Does no I/O."""
 
 from __future__ import annotations
 
 import json
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from math import inf
-from statistics import mean, median
+from statistics import median
 
 from benchmarks.faults.outcomes import MAX_SLOWDOWN, Outcome
 from benchmarks.scripts.results import TargetResult
@@ -13,7 +13,6 @@ from benchmarks.targets import is_met
 
 COMMAND = "make bench NAME=rivals"
 INVALID = "invalid run"
-KILL_TARGET = "<= 0.5"
 MATCH_TARGET = ">= 0.9"
 MATCH_FACTOR = 1.15
 """How many times the best rival's seconds a matched fault may cost."""
@@ -34,6 +33,8 @@ FAULT_LABELS = {
     "throttled-node": "Slow node",
 }
 """A dagger marks the faults that the script imitates."""
+HEADLINE_FAULTS = ("killed-rank", "lost-pod", "lost-node", "hang", "cut-link", "damaged-replica")
+"""The rows that the README repeats."""
 Outcomes = Mapping[str, Mapping[str, Sequence[Outcome]]]
 """The outcomes of all trials, by fault and then by system."""
 
@@ -94,6 +95,18 @@ def count_healed(outcomes: Outcomes, system: str) -> int:
     return sum(not list_failures(by_system[system]) for by_system in outcomes.values())
 
 
+def format_summary(outcomes: Outcomes, faults: Collection[str] = FAULT_LABELS) -> str:
+    """Return how many of all faults each system has healed, and the table of the given faults."""
+    ours, torchrun, nvrx = (count_healed(outcomes, system) for system in SYSTEM_LABELS)
+    trials = min(len(row["disttrain"]) for row in outcomes.values())
+    cell = f"the median time that {trials} jobs lost" if trials > 1 else "the time that one job lost"
+    return (
+        f"\nOf {len(outcomes)} faults, disttrain healed {ours} in every trial, JobSet with torchrun {torchrun}, and "
+        f"JobSet with NVRx {nvrx}.\nEach cell is {cell}, and † marks a fault that the script imitates.\n\n"
+        f"{format_table({fault: row for fault, row in outcomes.items() if fault in faults})}\n"
+    )
+
+
 def compute_matched_share(outcomes: Outcomes) -> TargetResult:
     """Return the share of the faults that disttrain has healed in each trial, about as fast as the best rival."""
     misses = {}
@@ -113,22 +126,5 @@ def compute_matched_share(outcomes: Outcomes) -> TargetResult:
         baseline=f"{MATCH_FACTOR} times the best rival's median",
         n=min(len(row["disttrain"]) for row in outcomes.values()),
         note=f"Healed in each trial: {healed}." + "".join(f" `{fault}`: {text}." for fault, text in misses.items()),
-        command=f"{COMMAND} OPTIONS=table",
-    )
-
-
-def compute_kill_cost(ours: Sequence[Outcome], theirs: Sequence[Outcome]) -> TargetResult:
-    """Return the ratio of the mean seconds that a kill has cost. Raises ValueError if a job has not survived."""
-    own, rival = ([float(judge_outcome(each)) for each in outcomes] for outcomes in (ours, theirs))
-    texts = [f"{mean(each):.1f} s ({min(each):.1f} to {max(each):.1f})" for each in (own, rival)]
-    value = mean(own) / mean(rival)
-    return TargetResult(
-        value=value,
-        target=KILL_TARGET,
-        met=is_met(value, KILL_TARGET),
-        ours=texts[0],
-        baseline=f"{texts[1]}, {SYSTEM_LABELS['torchrun']}",
-        n=len(own),
-        note=f"disttrain repeated {mean(each.repeated_steps for each in ours):.1f} steps of 0.5 s on average.",
-        command=f"{COMMAND} OPTIONS=kills",
+        command=COMMAND,
     )

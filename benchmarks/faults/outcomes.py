@@ -1,4 +1,4 @@
-"""Judges each job from its step log and its final status, and computes the three targets. Does no I/O."""
+"""Judges each job from its step log and its final status, and computes the two targets. Does no I/O."""
 
 from __future__ import annotations
 
@@ -14,7 +14,6 @@ from benchmarks.scripts.results import TargetResult
 from benchmarks.targets import is_met
 
 COMMAND = "make bench NAME=faults"
-TORCH_TIMEOUT_SECONDS = 1800
 FINAL_STEPS = 20
 MAX_SLOWDOWN = 1.3
 """The limit on the final step time, relative to the time before the fault. The throttled node gives about 2.5."""
@@ -132,11 +131,6 @@ def compute_targets(outcomes: Mapping[str, Outcome]) -> dict[str, TargetResult]:
         note = f"Jobs that suspected or blamed a healthy node: {blaming}.{describe_problems(faulty)}"
         ours = f"{healed} of {len(faulty)} jobs"
         add("healed_share", healed / len(faulty), ">= 1", ours=ours, baseline="torchrun without faults", note=note)
-    if hang := outcomes.get("trainer/hang"):
-        seconds = TORCH_TIMEOUT_SECONDS if problems["trainer/hang"] else hang.longest_pause
-        note = f"The baseline is torch's timeout, and was not measured again.{describe_problems(['trainer/hang'])}"
-        texts = {"ours": f"{seconds:,.0f} s", "baseline": f"{TORCH_TIMEOUT_SECONDS:,} s", "note": note}
-        add("hang_recovery", seconds / TORCH_TIMEOUT_SECONDS, "<= 0.1", **texts)
     if healthy := [name for name in outcomes if is_healthy(name)]:
         count = sum(len(problems[name]) for name in healthy)
         single = sum(outcomes[name].interventions == 1 for name in healthy)

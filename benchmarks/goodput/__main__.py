@@ -1,6 +1,6 @@
 """Measures the useful steps of a paced loop with and without killed ranks, against torchrun and torchft.
 
-The target is `lost_time_vs_torchrun`.
+The recorded figure is `lost_time_vs_torchrun`.
 """
 
 from __future__ import annotations
@@ -12,16 +12,16 @@ from dataclasses import replace
 from benchmarks.goodput import report
 from benchmarks.goodput.analysis import draw_kills
 from benchmarks.goodput.jobs import OURS, PASS_SECONDS, REFERENCE, TORCHFT, TUNED, Job, build_system, measure
-from benchmarks.goodput.report import REFERENCES, SATURATED
+from benchmarks.goodput.report import REFERENCES
 from benchmarks.scripts.parts import BUILD, Results, StoredParts, add_part_options
 from benchmarks.scripts.results import announce_result
 
-FULL_RUN = {"seconds": 600, "kills": 5, "quiet_seconds": 45, "megabytes": 1000, "seed": 0}
+FULL_RUN = {"seconds": 360, "kills": 3, "quiet_seconds": 45, "megabytes": 1000, "seed": 0}
 LOGS = BUILD / "goodput"
 
 
 def plan_jobs(settings: Mapping[str, int]) -> dict[str, Job]:
-    """Return all jobs by name, in the order in which they run. Those that the target needs come first."""
+    """Return all jobs by name, in the order in which they run. Those that the recorded figure needs come first."""
     seed, seconds, count = settings["seed"], settings["seconds"], settings["kills"]
     quiet = Job(
         system=REFERENCE, megabytes=settings["megabytes"], pass_seconds=PASS_SECONDS, seconds=settings["quiet_seconds"]
@@ -31,13 +31,11 @@ def plan_jobs(settings: Mapping[str, int]) -> dict[str, Job]:
     for reference, system in zip(REFERENCES, systems, strict=True):
         jobs[reference] = quiet
         jobs[system] = replace(quiet, system=system, seconds=seconds, kills=draw_kills(seed, seconds, count))
-    saturated = replace(quiet, pass_seconds=0, seconds=seconds / count, kills=draw_kills(seed, seconds / count, 1))
-    jobs[SATURATED + REFERENCE] = replace(saturated, seconds=saturated.seconds / 2, kills=())
-    return jobs | {SATURATED + system: replace(saturated, system=system) for system in systems}
+    return jobs
 
 
 def publish(results: Results, *, is_full_run: bool) -> None:
-    """Print the target if its jobs have run. A full run also records it, and updates the pages."""
+    """Print the figure if its jobs have run. A full run also records it, and updates the pages."""
     if result := report.summarize(results):
         announce_result("lost_time_vs_torchrun", result, is_full_run=is_full_run, commit=results[OURS]["commit"])
     if is_full_run:
@@ -63,7 +61,7 @@ def main() -> None:
         parts.store(name, measure(jobs[name], LOGS / name))
         print(report.format_breakdown(results, name), flush=True)
         publish(results, is_full_run=is_full_run)
-    print(report.format_shares(results) + report.format_losses(results) + f"The results are in {parts.file}.")
+    print(report.format_losses(results) + f"The results are in {parts.file}.")
     if wrong := [name for name, job in results.items() if job.get("has_undisturbed_weights") is False]:
         raise SystemExit(f"The weights of {', '.join(wrong)} differ from those of an undisturbed run. See {LOGS}.")
 

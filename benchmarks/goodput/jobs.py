@@ -30,7 +30,7 @@ WARM_UP_STEPS = 20
 """The first steps of a job without kills, which are not timed."""
 NEVER = 10**9
 _TUNING_SAVES, _SKIPPED_SAVES = 8, 2
-_PACED_TUNING_STEPS, _SATURATED_TUNING_STEPS = 8, 24
+_TUNING_STEPS = 8
 """The steps between saves while their cost is measured. A write must end within half of them."""
 _MIN_SAVE_SECONDS = 0.005
 """The tuning cannot resolve a smaller cost."""
@@ -97,7 +97,7 @@ def train_until(system: System, megabytes: int, step: int) -> list[StepRecord]:
 
 def tune_torchrun(job: Job) -> dict[str, float]:
     """Measure what an overlapped save costs, and choose the best interval for the job's failure rate."""
-    every_steps = _PACED_TUNING_STEPS if job.pass_seconds else _SATURATED_TUNING_STEPS
+    every_steps = _TUNING_STEPS
     last_step = (_SKIPPED_SAVES + _TUNING_SAVES + 1) * every_steps - 1
     records = train_until(build_system(job, every_steps), job.megabytes, last_step)
     ends = {step: at / 1e9 for at, step in _list_full_steps(records)}

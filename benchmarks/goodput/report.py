@@ -1,7 +1,4 @@
-"""Turns the finished jobs of the goodput benchmark into its target, its tables and a breakdown of each job.
-
-`python -m benchmarks.goodput.report` regenerates the pages without measuring anything.
-"""
+"""Turns the finished jobs of the goodput benchmark into its figure, its table and a breakdown of each job."""
 
 from __future__ import annotations
 
@@ -16,12 +13,9 @@ from benchmarks.report import RESULTS
 from benchmarks.scripts.parts import Results
 from benchmarks.scripts.results import TargetResult
 
-TARGET = "<= 0.8"
 FILE = RESULTS / "goodput.json"
 REFERENCES = tuple(f"quiet-{REFERENCE}-{number}" for number in (1, 2, 3))
-SATURATED = "saturated-"
 LABELS = {OURS: "disttrain", TUNED: "tuned torchrun", TORCHFT: "torchft"}
-NOT_MEASURED = "Not measured yet"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -47,16 +41,12 @@ class Comparison:
 
 def compare_job(results: Results, name: str) -> Comparison | None:
     """Compare a job with torchrun without faults, or return None if either has not run."""
-    is_saturated = name.startswith(SATURATED)
-    names = [SATURATED + REFERENCE] if is_saturated else REFERENCES
-    references = [results[reference] for reference in names if reference in results]
+    references = [results[reference] for reference in REFERENCES if reference in results]
     if name not in results or not references:
         return None
     step = mean(Counts(**job["counts"]).step_seconds for job in references)
     drift = results[name]["update_seconds"] - mean(job["update_seconds"] for job in references)
-    # On saturated cores, background work can slow down every update, and an adjustment would hide that.
-    adjusted = step if is_saturated else step + drift
-    return Comparison(counts=Counts(**results[name]["counts"]), measured_step=step, adjusted_step=adjusted)
+    return Comparison(counts=Counts(**results[name]["counts"]), measured_step=step, adjusted_step=step + drift)
 
 
 def summarize(results: Results) -> TargetResult | None:
@@ -67,8 +57,7 @@ def summarize(results: Results) -> TargetResult | None:
     is_exact = results[OURS]["has_undisturbed_weights"]
     value = ours.lost_seconds / tuned.lost_seconds
     return TargetResult(
-        value=value, target=TARGET, n=1, command="make bench NAME=goodput",
-        met=is_exact and min(ours.lost_seconds, tuned.lost_seconds) > 0 and targets.is_met(value, TARGET),
+        value=value, n=1, command="make bench NAME=goodput",
         ours=f"{ours.lost_seconds:.0f} s", baseline=f"{tuned.lost_seconds:.0f} s (tuned torchrun)",
         note="Without the adjustment for drift, it is "
         f"{(1 - ours.unadjusted_share) / (1 - tuned.unadjusted_share):.2f}. The sampled weights "
@@ -100,20 +89,6 @@ def format_breakdown(results: Results, name: str) -> str:
     return "\n  ".join(lines)
 
 
-def _format_share(results: Results, name: str) -> str:
-    comparison = compare_job(results, name)
-    return f"{100 * comparison.share:.1f} %" if comparison else NOT_MEASURED
-
-
-def format_shares(results: Results) -> str:
-    """Return the table of useful steps, relative to torchrun without faults."""
-    rows = [["Useful steps, relative to no faults", *LABELS.values()], ["---"] * 4]
-    for label, prefix in (("Sleeping passes, as a model of a GPU job", ""), ("Saturated cores", SATURATED)):
-        if compare_job(results, prefix + OURS):
-            rows.append([label, *(_format_share(results, prefix + system) for system in LABELS)])
-    return "\n" + "".join(f"| {' | '.join(row)} |\n" for row in rows) + "\n"
-
-
 def format_losses(results: Results) -> str:
     """Return the table of the time that each paced job with kills has lost, or nothing before the first one."""
     lines = []
@@ -122,17 +97,17 @@ def format_losses(results: Results) -> str:
             losses = (comparison.lost_seconds, *comparison.counts.divide_lost_time(comparison.adjusted_step))
             lines.append(
                 f"| {label} | {len(results[name]['kills'])} | {' | '.join(f'{loss:.0f} s' for loss in losses)} "
-                f"| {100 * comparison.unadjusted_share:.1f} % |"
+                f"| {100 * comparison.share:.1f} % | {100 * comparison.unadjusted_share:.1f} % |"
             )
     if not lines:
         return ""
-    header = "| Sleeping passes | Kills | Lost time | Restarts | Repeated steps | Between kills "
-    lines = [f"{header}| Useful steps without the adjustment for drift |", "|---" * 7 + "|", *lines]
+    header = "| System | Kills | Lost time | Restarts | Repeated steps | Between kills "
+    lines = [f"{header}| Useful steps | Without the adjustment for drift |", "|---" * 8 + "|", *lines]
     if tuning := results.get(TUNED, {}).get("tuning"):
         # The cost is a difference between two timings, so noise can make it negative.
         cost = f"{1000 * tuning['save_seconds']:.0f} ms" if tuning["save_seconds"] > 0 else "no measurable time"
         lines += ["", f"A save of tuned torchrun cost {cost}, so its interval was {tuning['save_steps']} steps."]
-    return "\n".join(lines) + "\n\n"
+    return "\n" + "\n".join(lines) + "\n\n"
 
 
 def read_recorded_results() -> Results:
@@ -141,9 +116,5 @@ def read_recorded_results() -> Results:
 
 
 def write_pages(results: Results) -> None:
-    """Write the tables into the benchmarks page."""
-    targets.replace_block(targets.PAGE, "goodput", format_shares(results) + format_losses(results))
-
-
-if __name__ == "__main__":
-    write_pages(read_recorded_results())
+    """Write the table into the benchmarks page."""
+    targets.replace_block(targets.PAGE, "goodput", format_losses(results) + targets.format_version())

@@ -4,15 +4,12 @@ from __future__ import annotations
 
 import argparse
 import itertools
-import json
-from dataclasses import asdict
 
 from benchmarks.no_harm.compare import list_findings
 from benchmarks.no_harm.generated.measure import PARTS, add_options, measure
 from benchmarks.no_harm.jobs import PROGRAMS, run_pair
 from benchmarks.no_harm.shapes import SHAPES
-from benchmarks.report import RESULTS
-from benchmarks.scripts.results import TargetResult, create_work_directory, record_result
+from benchmarks.scripts.results import create_work_directory
 
 
 def main() -> None:
@@ -34,31 +31,13 @@ def main() -> None:
 
 
 def _measure_fixed_scripts(options: argparse.Namespace) -> None:
-    runs = {}
+    count = 0
     with create_work_directory() as folder:
         for program, shape in itertools.product(options.programs, options.shapes):
             name = f"{program}-{shape}"
-            ours, baseline = run_pair(folder / name, program, SHAPES[shape])
-            findings = list_findings(ours, baseline)
+            findings = list_findings(*run_pair(folder / name, program, SHAPES[shape]))
             print(f"{name}: {len(findings)} findings", *findings, sep="\n  ", flush=True)
-            runs[name] = {"findings": findings, "ours": asdict(ours), "bare": asdict(baseline)}
-        count = sum(len(run["findings"]) for run in runs.values())
-        print(f"harm_findings: {count} (target <= 0)")
-        if len(runs) == len(PROGRAMS) * len(SHAPES):
-            (RESULTS / "no_harm.json").write_text(json.dumps(runs) + "\n")
-            result = TargetResult(
-                value=count,
-                target="<= 0",
-                met=not count,
-                ours=f"{count} in {len(runs)} runs",
-                baseline="the same scripts under torchrun",
-                n=1,
-                note="Costs that do not grow, such as that of a step, are not counted.",
-                command="make bench NAME=no-harm",
-            )
-            record_result("harm_findings", result)
-        else:
-            print("This was not a full run, so nothing was recorded.")
+            count += len(findings)
         if count:
             raise SystemExit(f"The logs, samples and files of the runs are in {folder}.")
 

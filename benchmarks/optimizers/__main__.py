@@ -14,11 +14,11 @@ from dataclasses import asdict
 from pathlib import Path
 
 from benchmarks.checkout import build_environment
-from benchmarks.targets import TARGETS, record_target
+from benchmarks.targets import TARGETS
 from dev.access import REPOSITORY
 from dev.overlays import ensure_overlay
 from support.optimizers.catalog import LIBRARIES
-from support.optimizers.trial import CANNOT_RUN, DTYPES, EXACT, REPORTED, SILENT, Outcome, run_trial
+from support.optimizers.trial import DTYPES, EXACT, Outcome, run_trial
 
 RESULTS = TARGETS.with_name("optimizers.json")
 
@@ -41,7 +41,7 @@ def _write_trials(library: str, output: Path) -> None:
 
 
 def main() -> None:
-    """Print what is not exact, and record the result if all libraries have run."""
+    """Print what is not exact, and store that list for the release test if all libraries have run."""
     parser = argparse.ArgumentParser(prog="python -m benchmarks.optimizers", description=__doc__)
     parser.add_argument("libraries", nargs="*", metavar="LIBRARY", help=f"some of {', '.join(LIBRARIES)}")
     parser.add_argument("--output", type=Path, help=argparse.SUPPRESS)
@@ -56,18 +56,6 @@ def main() -> None:
     if options.libraries:
         return
     RESULTS.write_text(json.dumps({"counts": counts, "not exact": others}, indent=1) + "\n")
-    record_target(
-        "silent_optimizers",
-        counts[SILENT],
-        "<= 0",
-        ours=f"{counts[SILENT]} of {len(outcomes) - counts[CANNOT_RUN]} cases",
-        baseline="an undisturbed run",
-        note=f"Each optimizer in float32 and bfloat16, in one process. {counts[EXACT]} are exact, and "
-        f"{counts[REPORTED]} are reported. Another {counts[CANNOT_RUN]} do not run undisturbed.",
-        n=1,
-        commit=subprocess.check_output(["git", "rev-parse", "--short", "HEAD"], cwd=REPOSITORY, text=True).strip(),
-        command="make bench NAME=optimizers",
-    )
 
 
 if __name__ == "__main__":

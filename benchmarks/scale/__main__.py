@@ -244,7 +244,7 @@ def summarize(result: dict[str, Any]) -> dict[str, dict[str, Any]]:
         "operator_memory_mib": {
             "value": result["memory_mib"],
             "target": "<= 1536",
-            "ours": f"{size['jobs']} jobs and {size['jobs'] * WORKERS} agent streams",
+            "ours": f"{result['memory_mib']:,.0f} MiB for {size['jobs']} jobs and {size['jobs'] * WORKERS} agents",
             "baseline": f"{result['memory_mib_empty']:.0f} MiB without jobs",
             "n": 1,
         },

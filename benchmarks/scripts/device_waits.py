@@ -28,8 +28,6 @@ def summarize(samples: Sequence[Sample]) -> TargetResult:
     ordinary = [count for sample in samples for count in select_ordinary(sample["waits"], sample["snapshots"])]
     return TargetResult(
         value=max(ordinary),
-        target="<= 0",
-        met=not any(ordinary),
         ours=f"0 in {ordinary.count(0)} of {len(ordinary)} steps",
         baseline="the same script under torchrun",
         n=1,

@@ -13,9 +13,8 @@ from benchmarks.checkout import build_environment
 from benchmarks.scripts.results import create_work_directory, read_commit
 from dev.access import REPOSITORY
 
-TORCHRUN, TORCH_HOOK = "torchrun", "torchrun with torch's PowerSGD hook"
-RANK = 4
-POWER_SGD = f"powerSGD,rank={RANK}"
+TORCHRUN = "torchrun"
+POWER_SGD = "powerSGD,rank=4"
 _WARMUP_STEPS = 11
 
 
@@ -24,16 +23,14 @@ class Job:
     """One training run on two ranks.
 
     Attributes:
-        method: `TORCHRUN`, `TORCH_HOOK`, or the value of `--compression` or `--synchronization`.
+        method: `TORCHRUN`, or the value of `--compression` or `--synchronization`.
         megabits: The rate that both directions share, in Mbit/s, or 0 for no limit.
-        pretrained: A model of the hub, or an empty string for the small model.
     """
 
     method: str
     steps: int
     seed: int
     megabits: int
-    pretrained: str = ""
 
 
 @dataclass(frozen=True)
@@ -65,8 +62,7 @@ class Result:
 
 def _build_command(job: Job, folder: Path) -> list[str]:
     script = [str(Path(__file__).with_name("script.py")), str(folder), f"--steps={job.steps}", f"--seed={job.seed}"]
-    script += [f"--pretrained={job.pretrained}", f"--torch-hook-rank={RANK if job.method == TORCH_HOOK else 0}"]
-    if job.method in (TORCHRUN, TORCH_HOOK):
+    if job.method == TORCHRUN:
         launcher = ["torch.distributed.run", "--nproc-per-node=2", "--master-addr=127.0.0.1", "--master-port=29500"]
     else:
         option = "--synchronization" if "everySteps" in job.method else "--compression"
@@ -79,7 +75,7 @@ def _build_command(job: Job, folder: Path) -> list[str]:
 
 
 def run_job(job: Job) -> Result:
-    """Train, and return the measurements. A pretrained model must already be in the cache."""
+    """Train, and return the measurements."""
     environment = {**build_environment(REPOSITORY), "HF_HUB_OFFLINE": "1", "GLOO_SOCKET_IFNAME": "lo"}
     commit = read_commit()
     with create_work_directory() as folder, (folder / "log").open("w") as log:

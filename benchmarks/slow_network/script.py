@@ -16,19 +16,10 @@ import numpy as np
 import psutil
 import torch
 import transformers
-from torch.distributed.algorithms.ddp_comm_hooks import powerSGD_hook
 from torch.nn.utils import parameters_to_vector, vector_to_parameters
 
 LENGTH = 64
 COPY_EVERY_STEPS = 20
-
-
-class TorchHook(transformers.TrainerCallback):
-    """Registers torch's PowerSGD with the same uncompressed first steps as ours."""
-
-    def on_train_begin(self, *_, **__):
-        state = powerSGD_hook.PowerSGDState(None, options.torch_hook_rank, start_powerSGD_iter=10)
-        trainer.model_wrapped.register_comm_hook(state, powerSGD_hook.powerSGD_hook)
 
 
 class Recorder(transformers.TrainerCallback):
@@ -37,7 +28,7 @@ class Recorder(transformers.TrainerCallback):
     def on_step_begin(self, args, state, control, **_):
         if state.is_world_process_zero:
             print(time.monotonic(), file=times)
-            if not options.pretrained and state.global_step % COPY_EVERY_STEPS == 0:
+            if state.global_step % COPY_EVERY_STEPS == 0:
                 weights = parameters_to_vector(model.parameters()).detach().numpy()
                 weights.tofile(options.folder / f"{state.global_step}.weights")
 
@@ -52,21 +43,14 @@ parser = argparse.ArgumentParser()
 parser.add_argument("folder", type=Path)
 parser.add_argument("--steps", type=int, required=True)
 parser.add_argument("--seed", type=int, required=True)
-parser.add_argument("--pretrained", default="", help="a model of the hub, instead of a new byte-level model")
-parser.add_argument("--torch-hook-rank", type=int, default=0)
 options = parser.parse_args()
 
 transformers.set_seed(options.seed)
 text = "".join(topics.values())
-if options.pretrained:
-    tokens = transformers.AutoTokenizer.from_pretrained(options.pretrained)(text, verbose=False).input_ids
-    model = transformers.AutoModelForCausalLM.from_pretrained(options.pretrained)
-    held_out_rows, settings = 20, {"learning_rate": 1e-4, "per_device_train_batch_size": 1}
-else:
-    tokens = list(text.encode())
-    sizes = {"vocab_size": 256, "n_positions": LENGTH, "n_embd": 128, "n_layer": 2, "n_head": 4}
-    model = transformers.GPT2LMHeadModel(transformers.GPT2Config(**sizes, bos_token_id=0, eos_token_id=0))
-    held_out_rows, settings = 200, {"learning_rate": 2e-3, "warmup_steps": 20, "per_device_train_batch_size": 4}
+tokens = list(text.encode())
+sizes = {"vocab_size": 256, "n_positions": LENGTH, "n_embd": 128, "n_layer": 2, "n_head": 4}
+model = transformers.GPT2LMHeadModel(transformers.GPT2Config(**sizes, bos_token_id=0, eos_token_id=0))
+held_out_rows, settings = 200, {"learning_rate": 2e-3, "warmup_steps": 20, "per_device_train_batch_size": 4}
 rows = torch.tensor(tokens).split(LENGTH)[:-1]
 held_out = torch.stack(rows[-held_out_rows:])
 arguments = transformers.TrainingArguments(
@@ -77,7 +61,7 @@ trainer = transformers.Trainer(
     model,
     arguments,
     train_dataset=[{"input_ids": ids, "labels": ids} for ids in rows[:-held_out_rows]],
-    callbacks=[Recorder(), *([TorchHook()] if options.torch_hook_rank else [])],
+    callbacks=[Recorder()],
 )
 with (options.folder / "times").open("a") as times:
     start = time.monotonic()

@@ -1,7 +1,7 @@
 """A loop with the objects of a real job, but with little arithmetic.
 
 It has an index of 1.3 million samples, two loader workers that augment, the 53 normalization layers of a ResNet-50, an
-average of the weights and a growing list of losses. It imports disttrain only with a third argument, `protect`.
+average of the weights and a growing list of losses. It imports nothing of disttrain.
 """
 
 from __future__ import annotations
@@ -9,7 +9,6 @@ from __future__ import annotations
 import hashlib
 import sys
 import time
-from contextlib import nullcontext
 from pathlib import Path
 
 import torch
@@ -52,26 +51,18 @@ def train(steps: int) -> None:
     sampler: DistributedSampler = DistributedSampler(data)
     loader = DataLoader(data, 2, sampler=sampler, num_workers=2)
     losses = []
-    protection = nullcontext()
-    if sys.argv[3:]:
-        from disttrain_runtime import protect
-
-        protection = protect(model=model, optimizer=optimizer, average=average, losses=losses, loader=loader)
-    with protection as session:
-        for epoch in range(1):
-            sampler.set_epoch(epoch)
-            for inputs, labels in loader:
-                loss = nn.functional.cross_entropy(model(inputs), labels)
-                optimizer.zero_grad()
-                loss.backward()
-                optimizer.step()
-                average.update_parameters(model.module)
-                losses.append(loss.item())
-                if session is not None:
-                    session.end_step(loss)
-                log(time.monotonic())
-                if len(losses) == steps:
-                    break
+    for epoch in range(1):
+        sampler.set_epoch(epoch)
+        for inputs, labels in loader:
+            loss = nn.functional.cross_entropy(model(inputs), labels)
+            optimizer.zero_grad()
+            loss.backward()
+            optimizer.step()
+            average.update_parameters(model.module)
+            losses.append(loss.item())
+            log(time.monotonic())
+            if len(losses) == steps:
+                break
     weights = b"".join(tensor.numpy().tobytes() for tensor in average.state_dict().values())
     log(hashlib.sha256(weights + repr(losses).encode()).hexdigest())
     dist.destroy_process_group()

@@ -1,10 +1,8 @@
-"""The mean step of a loop without faults, including its snapshots, against torchrun.
-
-`loop_step_time` is for the unchanged loop with `--resume-loops`, and `api_step_time` for that loop inside `protect`.
-"""
+"""`loop_step_time`: the mean step of a loop without faults, including its snapshots, against torchrun."""
 
 from __future__ import annotations
 
+import argparse
 import shutil
 import statistics
 import subprocess
@@ -47,7 +45,7 @@ def _run_job(folder: Path, options: Sequence[str], program: Sequence[str]) -> Sa
     return snapshot
 
 
-def measure(arm: str, folder: Path, steps: int, ranks: int, *, uses_protect: bool) -> Sample:
+def measure(arm: str, folder: Path, steps: int, ranks: int) -> Sample:
     """Run the loop once."""
     folder.mkdir()
     shutil.copy(SCRIPT, folder)
@@ -55,11 +53,7 @@ def measure(arm: str, folder: Path, steps: int, ranks: int, *, uses_protect: boo
     program = [SCRIPT.name, str(steps), str(log)]
     sample: Sample = {"arm": arm, "ranks": ranks}
     if arm == OURS:
-        sample["snapshot"] = (
-            _run_job(folder, [f"--workers={ranks}"], [*program, "protect"])
-            if uses_protect
-            else _run_job(folder, [f"--workers={ranks}", "--resume-loops"], program)
-        )
+        sample["snapshot"] = _run_job(folder, [f"--workers={ranks}", "--resume-loops"], program)
     else:
         command = [sys.executable, "-m", "torch.distributed.run", "--standalone", f"--nproc-per-node={ranks}", *program]
         # A rank sometimes aborts while its interpreter shuts down, so the log decides whether the run counts.
@@ -71,12 +65,12 @@ def measure(arm: str, folder: Path, steps: int, ranks: int, *, uses_protect: boo
     return sample | {"mean_ms": statistics.mean(times), "median_ms": statistics.median(times), "digest": digest}
 
 
-def _run_pairs(pairs: int, steps: int, ranks: int, *, uses_protect: bool) -> list[Sample]:
+def _run_pairs(pairs: int, steps: int, ranks: int) -> list[Sample]:
     samples = []
     with create_work_directory() as directory:
         for pair in range(pairs):
             for arm in order_pair(pair):
-                samples.append(measure(arm, directory / f"{arm}-{pair}", steps, ranks, uses_protect=uses_protect))
+                samples.append(measure(arm, directory / f"{arm}-{pair}", steps, ranks))
                 print(f"pair {pair}: {samples[-1]}", flush=True)
                 if samples[-1]["digest"] != samples[0]["digest"]:
                     raise SystemExit(f"The runs in {directory} have ended with different weights or losses.")
@@ -89,9 +83,9 @@ def _compare_means(samples: Sequence[Sample]) -> tuple[dict[str, list[float]], f
     return groups, statistics.median(a / b for a, b in zip(groups[OURS], groups[BASELINE], strict=True))
 
 
-def compare_steps(pairs: int, steps: int, *, uses_protect: bool = False) -> None:
+def compare_steps(pairs: int, steps: int) -> None:
     """Measure and publish the result of one rank, which leaves a core to the agent. The note has that of two."""
-    single, double = (_run_pairs(pairs, steps, ranks, uses_protect=uses_protect) for ranks in (1, 2))
+    single, double = (_run_pairs(pairs, steps, ranks) for ranks in (1, 2))
     (groups, ratio), (busy_groups, busy_ratio) = _compare_means(single), _compare_means(double)
     busy = " against ".join(f"{statistics.median(means):.1f} ms" for means in busy_groups.values())
     samples, is_full_run = single + double, (pairs, steps) == (PAIRS, STEPS)
@@ -103,9 +97,22 @@ def compare_steps(pairs: int, steps: int, *, uses_protect: bool = False) -> None
         n=pairs,
         note=f"Geometric mean {mean:.3f}, 95 % interval {low:.3f} to {high:.3f}. "
         f"Two ranks have {busy_ratio:.3f} ({busy}).",
-        command="make bench NAME=protect OPTIONS=step" if uses_protect else "make bench NAME=snapshots OPTIONS=loop",
+        command="make bench NAME=step-time",
     )
     rows = [[arm, *(f"{f(means):.1f}" for f in (statistics.median, min, max))] for arm, means in groups.items()]
     columns = ("system", "mean step p50 (ms)", "fastest run", "slowest run")
     report = Report(columns=columns, rows=rows, groups=groups, label="mean step in milliseconds")
-    publish("api_step_time" if uses_protect else "loop_step_time", samples, report, result, is_full_run=is_full_run)
+    publish("loop_step_time", samples, report, result, is_full_run=is_full_run)
+
+
+def main() -> None:
+    """Run the benchmark."""
+    parser = argparse.ArgumentParser(description=__doc__, epilog="Only a run with the default sizes is recorded.")
+    parser.add_argument("--pairs", type=int, default=PAIRS, help="pairs of runs")
+    parser.add_argument("--steps", type=int, default=STEPS, help="steps of the loop")
+    options = parser.parse_args()
+    compare_steps(options.pairs, options.steps)
+
+
+if __name__ == "__main__":
+    main()

@@ -88,7 +88,7 @@ _GPU = ("tests/integration/gpu",)
 _CLUSTER = ("tests/e2e",)
 _REAL_LAYERS = (*_SERVER, *_GLOO, *_LOCAL, *_GPU, *_CLUSTER)
 _SLOW_UNITS = (
-    "tests/unit/benchmarks/test_diagnosis.py",
+    "tests/unit/operator/core/test_hidden_causes.py",
     "tests/unit/operator/core/test_simulation.py",
     "tests/unit/operator/reconciler/test_crash_points.py",
     "tests/unit/operator/reconciler/test_failed_start.py",

@@ -1,10 +1,8 @@
-"""Generates a task and a strategy for four ranks from a seed, and trains the task's reference in a plain loop."""
+"""Builds a task and a strategy for four ranks from named parts, and trains the task's reference in a plain loop."""
 
 from __future__ import annotations
 
-import random
 from dataclasses import dataclass, replace
-from itertools import combinations
 from typing import Any
 
 import torch
@@ -18,14 +16,6 @@ from support.splits import parts
 
 WORLD_SIZE, PER_WORKER, STEPS = 4, 2, 3
 _BATCH_SIZE = 16
-_SINGLE_PLANS = ("pipeline", "tensor", "sequence", "full", "hybrid", "server", "accumulate")
-_IMPOSSIBLE = [
-    {"tensor", "sequence"}, {"full", "hybrid"}, {"full", "server"}, {"pipeline", "accumulate"},
-    {"tensor", "hybrid"}, {"sequence", "hybrid"},
-]  # fmt: skip
-"""The pairs that the API rejects, or that need more than two ranks in a worker."""
-PLANS: list[tuple[str, ...]] = [(), *((plan,) for plan in _SINGLE_PLANS)]
-PLANS += [pair for pair in combinations(_SINGLE_PLANS, 2) if set(pair) not in _IMPOSSIBLE]
 _TENSOR_PLANS = (
     {"*.fc1": "colwise", "*.fc2": "rowwise"},
     {"*.q_proj": "colwise", "*.k_proj": "colwise", "*.v_proj": "colwise", "*.o_proj": "rowwise"},
@@ -51,12 +41,6 @@ class Case:
     plan_source: str = "nobody"
     schedule: str = "1f1b"
     microbatches: int | None = None
-
-    @property
-    def is_coupled(self) -> bool:
-        """Whether any part couples samples, positions, features or parameters."""
-        names = {*self.layers, self.loss, self.optimizer}
-        return not names.isdisjoint({*parts.COUPLING_LAYERS, *parts.COUPLING_LOSSES, *parts.COUPLING_OPTIMIZERS})
 
     def make_config(self) -> StrategyConfig:
         """Return the job's strategy."""
@@ -128,28 +112,3 @@ class Case:
             for optimizer in created if isinstance(created, list) else [created]:
                 optimizer.step()
         return {name: param.detach() - start[name] for name, param in task.model.named_parameters()}
-
-
-def generate_case(seed: int) -> Case:
-    """Return the case of a seed. Consecutive seeds go through all plans, and about 40% have no coupling."""
-    rng = random.Random(seed)
-    plans = PLANS[seed % len(PLANS)]
-    coupled = set(rng.sample(["layer", "loss", "optimizer"], rng.choices([0, 1, 2], [4, 4, 2])[0]))
-    layers = ["pair", *rng.choices(list(parts.LAYERS), k=3)]
-    if "layer" in coupled:
-        layers[rng.randrange(1, len(layers))] = rng.choice(list(parts.COUPLING_LAYERS))
-    # Sequence parallelism is documented to need a chain and a plan, and a server to need stages without shared weights.
-    forms = ["chain"] if "sequence" in plans else ["chain", "forward", "own loss", "reused norm"]
-    if {"pipeline", "server"} <= set(plans):
-        forms.remove("reused norm")
-    return Case(
-        seed=seed,
-        layers=tuple(layers),
-        loss=rng.choice(list(parts.COUPLING_LOSSES if "loss" in coupled else parts.LOSSES)),
-        optimizer=rng.choice(list(parts.COUPLING_OPTIMIZERS if "optimizer" in coupled else parts.OPTIMIZERS)),
-        form=rng.choice(forms),
-        plans=plans,
-        plan_source=rng.choice(["task", "model"] if "sequence" in plans else ["task", "model", "nobody"]),
-        schedule=rng.choice(["gpipe", "1f1b", "interleaved1f1b", "zeroBubble"]),
-        microbatches=rng.choice([None, None, 2]),
-    )

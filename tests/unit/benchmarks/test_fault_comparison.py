@@ -2,7 +2,7 @@ from dataclasses import replace
 
 import pytest
 
-from benchmarks.faults.comparison import compute_kill_cost, compute_matched_share, format_table, judge_outcome
+from benchmarks.faults.comparison import compute_matched_share, format_table, judge_outcome
 from benchmarks.faults.outcomes import Outcome
 from benchmarks.recovery.memory import Sample, compare_memory
 
@@ -31,13 +31,6 @@ def build_row(ours, theirs):
 )
 def test_outcome_is_judged(change, result):
     assert judge_outcome(replace(GOOD, **change)) == result
-
-
-def test_target_compares_the_means_of_survived_kills():
-    result = compute_kill_cost([replace(GOOD, lost_seconds=seconds) for seconds in (1, 2, 15)], [GOOD] * 3)
-    assert (result.value, result.met, result.ours) == (0.6, False, "6.0 s (1.0 to 15.0)")
-    with pytest.raises(ValueError, match="ends wrong"):
-        compute_kill_cost([replace(GOOD, has_same_weights=False)], [GOOD])
 
 
 @pytest.mark.parametrize(

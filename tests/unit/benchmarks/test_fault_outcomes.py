@@ -43,12 +43,8 @@ def test_problems_are_listed(name, change, problems):
 def test_targets_count_problems():
     outcomes = {"trainer/hang": GOOD, "loop/hang": Outcome(state="Failed"), "healthy/a": replace(GOOD, interventions=2)}
     values = {name: result.value for name, result in compute_targets(outcomes).items()}
-    assert values == {"healed_share": 0.5, "hang_recovery": 0.08, "false_actions": 1}
+    assert values == {"healed_share": 0.5, "false_actions": 1}
     assert "| loop/hang | ended as Failed |" in format_page(outcomes)
-
-
-def test_unhealed_hang_misses_its_target():
-    assert not compute_targets({"trainer/hang": replace(GOOD, state="Running")})["hang_recovery"].met
 
 
 def test_resumed_run_keeps_failed_jobs(tmp_path):

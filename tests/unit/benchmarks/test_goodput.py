@@ -1,5 +1,6 @@
 """The arithmetic of the goodput benchmark."""
 
+import argparse
 from dataclasses import asdict
 from itertools import accumulate, pairwise
 
@@ -10,6 +11,7 @@ from benchmarks.goodput import report
 from benchmarks.goodput.__main__ import FULL_RUN, plan_jobs
 from benchmarks.goodput.analysis import Counts, count_steps, draw_kills, estimate_update, list_pauses
 from benchmarks.recovery.step_log import StepRecord
+from benchmarks.scripts import parts
 from benchmarks.scripts.parts import select_parts
 
 SECOND = 10**9
@@ -75,20 +77,9 @@ def test_only_a_slower_update_is_adjusted(update, share):
     assert report.compare_job(results, "disttrain").share == pytest.approx(share)
 
 
-def test_saturated_row_is_not_adjusted():
-    results = {"saturated-torchrun": build_job(), "saturated-disttrain": build_job(useful=80, update=0.45)}
-    assert "| Saturated cores | 80.0 % | Not measured yet |" in report.format_shares(results)
-
-
-def test_wrong_weights_miss_the_target():
-    results = {"quiet-torchrun-1": build_job(), "disttrain": build_job(useful=99, has_undisturbed_weights=False)}
-    results["tuned-torchrun"] = build_job(useful=90)
-    assert not report.summarize(results).met
-
-
 def test_systems_get_the_same_kills():
     jobs = plan_jobs(FULL_RUN)
-    assert jobs["disttrain"].kills == jobs["tuned-torchrun"].kills == jobs["torchft"].kills == draw_kills(0, 600, 5)
+    assert jobs["disttrain"].kills == jobs["tuned-torchrun"].kills == jobs["torchft"].kills == draw_kills(0, 360, 3)
 
 
 def test_jobs_are_selected_by_pattern():
@@ -98,7 +89,17 @@ def test_jobs_are_selected_by_pattern():
         select_parts(jobs, ["ours"], [])
 
 
+def test_measurement_continues_only_with_the_same_settings(tmp_path, monkeypatch):
+    monkeypatch.setattr(parts, "BUILD", tmp_path)
+
+    def load(size, resume):
+        options = argparse.Namespace(resume=resume, only=None)
+        return parts.StoredParts("trial", {"size": size}, options, is_full_run=False)
+
+    load(1, resume=False).store("a", {"seconds": 3})
+    assert load(1, resume=True).select("ab") == ["b"]
+    assert load(2, resume=True).results == load(1, resume=False).results == {}
+
+
 def test_pages_have_the_recorded_results():
-    results = report.read_recorded_results()
-    table, fix = report.format_shares(results), "run `python -m benchmarks.goodput.report`"
-    assert table + report.format_losses(results) in targets.PAGE.read_text(), fix
+    assert report.format_losses(report.read_recorded_results()) in targets.PAGE.read_text()

@@ -1,7 +1,6 @@
 import json
 import shutil
 from importlib.metadata import version
-from pathlib import Path
 
 import pytest
 
@@ -10,8 +9,8 @@ from benchmarks import targets
 
 @pytest.fixture(autouse=True)
 def copy_files(tmp_path, monkeypatch):
-    for name in ("TARGETS", "PAGE", "README"):
-        monkeypatch.setattr(targets, name, Path(shutil.copy(getattr(targets, name), tmp_path)))
+    for name in ("TARGETS", "PAGE", "README", "FRONT_PAGE"):
+        monkeypatch.setattr(targets, name, shutil.copy(getattr(targets, name), tmp_path / name))
 
 
 @pytest.mark.parametrize(
@@ -38,9 +37,9 @@ def test_summary_names_the_version_and_the_command():
 
 
 def test_page_has_the_recorded_results():
-    pages = targets.PAGE.read_text(), targets.README.read_text()
+    pages = {page: page.read_text() for page in (targets.PAGE, targets.README, targets.FRONT_PAGE)}
     targets.write_tables(json.loads(targets.TARGETS.read_text()))
-    assert (targets.PAGE.read_text(), targets.README.read_text()) == pages, "run `python -m benchmarks.targets`"
+    assert {page: page.read_text() for page in pages} == pages, "run `python -m benchmarks.targets`"
 
 
 def test_summary_omits_a_target_without_a_result():

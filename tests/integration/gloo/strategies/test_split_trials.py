@@ -1,4 +1,4 @@
-"""Tasks that couple samples, features or parameters are right or refused. `make bench NAME=splits` has many more."""
+"""Tasks that couple samples, features or parameters are right or refused."""
 
 from __future__ import annotations
 

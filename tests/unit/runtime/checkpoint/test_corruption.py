@@ -1,4 +1,4 @@
-"""Random and malicious damage to checkpoints. `make bench NAME=corruption` runs 100,000 cases."""
+"""Random and malicious damage to checkpoints."""
 
 from __future__ import annotations
 

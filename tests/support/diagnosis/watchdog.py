@@ -16,11 +16,11 @@ from types import SimpleNamespace
 from typing import Any
 from unittest import mock
 
-from benchmarks.diagnosis.causes import STEP_SECONDS
 from disttrain_contract import stall
 from disttrain_runtime.agent.watchdog import monitor
 from disttrain_runtime.agent.watchdog.detection import HangPolicy
 from disttrain_runtime.rank.heartbeat import HeartbeatRecord
+from support.diagnosis.causes import STEP_SECONDS
 
 RECORDED_SECONDS = 700
 

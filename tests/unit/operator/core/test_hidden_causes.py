@@ -1,4 +1,4 @@
-"""Runs the planner against simulated faults with a hidden cause. `make bench NAME=diagnosis` uses fresh seeds."""
+"""Runs the planner against simulated faults with a hidden cause."""
 
 from __future__ import annotations
 
@@ -7,9 +7,9 @@ from dataclasses import replace
 
 import pytest
 
-from benchmarks.diagnosis.causes import EFFECTS, Duration, Place, Scenario, draw_scenario
-from benchmarks.diagnosis.cluster import History
-from benchmarks.diagnosis.scores import is_unhealed, is_wrong_blame
+from support.diagnosis.causes import EFFECTS, Duration, Place, Scenario, draw_scenario
+from support.diagnosis.cluster import History
+from support.diagnosis.scores import is_unhealed, is_wrong_blame
 
 CAUSES = [(place, effect) for place, effects in EFFECTS.items() for effect in effects]
 NAMED = {"power", "ecc", "nan", "segfault", "stuck-device", "node-drops", "infiniband"}

@@ -17,8 +17,6 @@ from datetime import UTC, datetime, timedelta
 from functools import cache, partial
 from typing import Any
 
-from benchmarks.diagnosis.causes import DROPS, STEP_SECONDS, STEPS, Duration, Place, Scenario
-from benchmarks.diagnosis.watchdog import Wait, record_reports
 from disttrain_contract.agent_protocol import (
     AgentState,
     Assignment,
@@ -54,6 +52,8 @@ from disttrain_operator.core.model import (
 from disttrain_operator.core.plan import plan
 from disttrain_operator.core.pod_problems import classify_wait
 from disttrain_runtime.agent.diagnosis.classify import RankExit, classify_exit
+from support.diagnosis.causes import DROPS, STEP_SECONDS, STEPS, Duration, Place, Scenario
+from support.diagnosis.watchdog import Wait, record_reports
 
 try:
     from disttrain_operator.core.workers import node_health

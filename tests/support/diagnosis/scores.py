@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from benchmarks.diagnosis.causes import Duration, Scenario
-from benchmarks.diagnosis.cluster import Outcome
+from support.diagnosis.causes import Scenario
+from support.diagnosis.cluster import Outcome
 
 
 def is_wrong_blame(outcome: Outcome) -> bool:
@@ -14,8 +14,3 @@ def is_wrong_blame(outcome: Outcome) -> bool:
 def is_unhealed(scenario: Scenario, outcome: Outcome) -> bool:
     """Return whether a healthy program has failed, is damaged or still waits, although it could have been placed."""
     return scenario.has_healthy_placement and outcome.state != "Succeeded"
-
-
-def could_be_named(scenario: Scenario, outcome: Outcome) -> bool:
-    """Return whether a node has stayed faulty, and the job has noticed that."""
-    return scenario.is_node_faulty and scenario.duration is not Duration.TRANSIENT and outcome.has_struck

@@ -1,1 +1,0 @@
-"""Counts the starts and the new pods that a bug in a script costs."""

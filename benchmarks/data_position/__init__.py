@@ -1,1 +1,0 @@
-"""Benchmarks of a recovery late in an epoch."""

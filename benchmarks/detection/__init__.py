@@ -1,1 +1,0 @@
-"""Counts the wrong recoveries that `RecoveryExact` misses, and the right ones that it calls False."""

@@ -1,1 +1,0 @@
-"""Counts wrong and missing `InputBound` warnings."""

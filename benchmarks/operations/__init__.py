@@ -1,1 +1,0 @@
-"""Times what a user calls through each interface, beside the tool that the user would otherwise take."""
