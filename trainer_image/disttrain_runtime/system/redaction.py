@@ -115,6 +115,9 @@ class _SettingsFilter:
                 return value
             _report_omission(name)
             return None if redacted == REDACTED else redacted
+        if type(value) is bytes and len(value) <= _MAX_LENGTH:
+            result = self.visit(text := value.decode(errors="surrogateescape"), name, depth)
+            return value if result is text else result and result.encode(errors="surrogateescape")
         self._budget -= 1
         if not depth or self._budget < 0 or value is None or isinstance(value, int | float | type | ModuleType):
             return value

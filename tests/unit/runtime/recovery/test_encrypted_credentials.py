@@ -35,6 +35,7 @@ class Config(NamedTuple):
 
 
 HOLDERS = {
+    "attribute": ("password", lambda secret: secret),
     "tuple": ("auth", lambda secret: ("user", secret)),
     "list": ("password", lambda secret: [secret]),
     "set": ("api_key", lambda secret: frozenset([secret])),
@@ -56,16 +57,42 @@ def create_process(name, value):
     return process
 
 
+def is_stored(secret, saved):
+    forms = (secret,) if type(secret) is str else (secret.hex(), secret.decode("latin-1"))
+    return any(form in entry.text for form in forms for entry in saved.entries.values())
+
+
+@pytest.mark.parametrize(("secret", "own"), [("hunter2", "its own"), (b"hunter2", b"its own"), (b"\xffkey", b"\xfe")])
 @pytest.mark.parametrize("holder", HOLDERS)
-def test_password_is_known_by_the_name_of_its_holder(holder, monkeypatch):
+def test_password_is_known_by_the_name_of_its_holder(holder, secret, own, monkeypatch):
     name, hold = HOLDERS[holder]
     monkeypatch.setenv(env.JOB_SECRET, "first job")
-    saved = create_process(name, hold("hunter2")).save()
-    assert not any("hunter2" in entry.text for entry in saved.entries.values())
-    for job, expected in (("first job", "hunter2"), ("later job", "its own")):
+    saved = create_process(name, hold(secret)).save()
+    assert not is_stored(secret, saved)
+    for job, expected in (("first job", secret), ("later job", own)):
         monkeypatch.setenv(env.JOB_SECRET, job)
-        new = create_process(name, hold("its own"))
+        new = create_process(name, hold(own))
         assert new.load(saved) == {} and repr(getattr(new.owner, name)) == repr(hold(expected))
+
+
+@pytest.mark.parametrize(
+    ("name", "value", "is_secret"),
+    [
+        ("value", HUGGING_FACE.encode(), True),
+        ("value", b"postgres://user:hunter2@db/runs", True),
+        ("token", b"\xff" + bytes(range(31)), True),
+        ("token", b"\xe2\x96", False),
+        ("token", b" the", False),
+        ("image", b"\xff://a:b@", False),
+        ("value", ["bytes", "no digits"], False),
+    ],
+)
+def test_later_job_gets_the_bytes_that_are_no_credential(name, value, is_secret, monkeypatch):
+    saved = create_process(name, value).save()
+    assert not (is_secret and is_stored(value, saved))
+    monkeypatch.setenv(env.JOB_SECRET, "later job")
+    new = create_process(name, b"its own")
+    assert new.load(saved) == {} and getattr(new.owner, name) == (b"its own" if is_secret else value)
 
 
 @pytest.mark.parametrize("create", [list, lambda items: np.array(items, object)], ids=["list", "array"])

@@ -56,6 +56,11 @@ def test_configuration_keeps_words_numbers_and_special_tokens(monkeypatch: pytes
     assert redact_settings({"db_pass": "123456", "login": ["default"]}) == {"db_pass": None, "login": [None]}
 
 
+def test_settings_in_bytes():
+    settings = {"password": b"\xffhunter2", "url": b"redis://user:hunter2@db/\xff", "separator": b"\xff\n"}
+    assert redact_settings(settings) == settings | {"password": None, "url": b"redis://user:[redacted]@db/\xff"}
+
+
 def test_object_whose_copy_shares_its_attributes_is_unchanged() -> None:
     class Client(Namespace):
         def __setstate__(self, state: dict[str, object]) -> None:

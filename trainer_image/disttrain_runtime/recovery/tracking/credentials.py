@@ -1,36 +1,27 @@
 """Encrypts the credentials in an encoded value, such as an access token that a script renews during training.
 
-Under torchrun they would exist only in memory, but a snapshot or a checkpoint may reach a volume and a bucket. The key
-is the job's secret, which is in none of its files. So the job's own restarts get their credentials back, and a
-later job keeps the values that its own set-up has given them.
-
-The cipher is deterministic, so that equal values have equal encodings: a keyed hash of the text authenticates it and
-selects the key stream, as in SIV (Rogaway and Shrimpton 2006). It needs only the standard library, as any image must.
+Under torchrun they would exist only in memory, but a snapshot or a checkpoint may reach a volume and a bucket. Only the
+job's own restarts can decrypt them, and a later job keeps the values that its own set-up has given them.
 """
 
 from __future__ import annotations
 
-import hashlib
-import hmac
 import json
 import logging
-import os
 import re
 from collections.abc import Iterable
+from contextlib import suppress
 from functools import cache, lru_cache
 from typing import Any
 
-from disttrain_contract import env
 from disttrain_contract.credentials import find_credential
+from disttrain_runtime.system import cipher
 from disttrain_runtime.system.redaction import list_secrets
 
 logger = logging.getLogger(__name__)
 
 _MARK = "\0credential "
-_ENCRYPTED = re.compile(r'"\\u0000credential ([0-9a-f]+)"')
-_UNKNOWN = json.dumps(["output", "str", None])
-"""Decodes to the `Placeholder` of a string."""
-_TAG_BYTES = 16
+_ENCRYPTED = re.compile(r'"\\u0000credential (bytes )?([0-9a-f]+)"')
 _MIN_UNNAMED_LENGTH = 10
 """Most strings are the short tags of the encoding, which this spares the search."""
 _MAX_SEARCHED_ITEMS = 256
@@ -64,6 +55,9 @@ def encrypt_credentials(node: Any, name: str = "") -> Any:
         return {"keys": encrypt_credentials(keys), "values": named}
     if type(node) is not list or not (types := set(map(type, node))) & {str, list, dict}:
         return node
+    if len(node) == 2 and node[0] == "bytes" and types == {str}:
+        with suppress(ValueError):  # These may also be two strings of the script.
+            return _encrypt(node, "bytes ") if _is_credential_in_bytes(bytes.fromhex(node[1]), name) else node
     if name:
         node = encrypt_items(node, name)
     if len(node) > _MAX_SEARCHED_ITEMS and types == {str}:
@@ -74,7 +68,7 @@ def encrypt_credentials(node: Any, name: str = "") -> Any:
 
 
 def encrypt_items(node: Any, name: str) -> Any:
-    """Encrypt the strings in the node of a tuple, a list, a set, an array or a column, if its name is a secret one."""
+    """Encrypt the strings and bytes in the node of a container, an array or a column, if its name is a secret one."""
     if type(node) is not list or not _is_secret_name(name):
         return node
     name = "password" if _LOGIN_NAME.search(name) else name
@@ -88,6 +82,8 @@ def encrypt_items(node: Any, name: str) -> Any:
         ):
             encrypted = [(encrypt_credentials if type(item) is str else encrypt_items)(item, name) for item in items]
             return [*node[:-1], encrypted]
+        case ["bytes", str()]:
+            return encrypt_credentials(node, name)
         case ["columns" | "tuples" | "lists", *_, column]:
             return [*node[:-1], encrypt_items(column, name)]
         case ["shared", positions, new, known]:
@@ -113,12 +109,20 @@ def _is_secret_name(name: str) -> bool:
 
 def decrypt_credentials(text: str, name: str) -> str:
     """Invert `encrypt_credentials` in the JSON text of its result. Those of another job become placeholders."""
-    return _ENCRYPTED.sub(lambda match: _decrypt(bytes.fromhex(match[1]), name), text)
+    return _ENCRYPTED.sub(lambda match: _decrypt(bytes.fromhex(match[2]), name, "bytes" if match[1] else "str"), text)
 
 
 def seal_digest(digest: str) -> str:
     """Return a digest from which nobody without the job's secret can guess the text that it was computed from."""
-    return _authenticate(b"digest " + digest.encode()).hex()
+    return cipher.authenticate(b"digest " + digest.encode()).hex()
+
+
+def _is_credential_in_bytes(data: bytes, name: str) -> bool:
+    try:
+        text = data.decode()
+    except UnicodeDecodeError:  # An image may have the form of a credential by chance, so only the name counts.
+        text = _RANDOM_TEXT[: len(data)]
+    return encrypt_credentials(text, name) is not text
 
 
 def _has_own_secret(text: str) -> bool:
@@ -131,19 +135,15 @@ def _list_own_secrets() -> list[str]:
     return [secret for secret in list_secrets() if not (secret.isalpha() or secret.isdigit())]
 
 
-def _encrypt(text: str) -> str:
-    data = json.dumps(text).encode()
-    tag = _authenticate(data)
-    return _MARK + (tag + _apply_key_stream(tag, data)).hex()
+def _encrypt(node: Any, label: str = "") -> str:
+    return _MARK + label + cipher.encrypt(json.dumps(node).encode()).hex()
 
 
-def _decrypt(encrypted: bytes, name: str) -> str:
-    tag = encrypted[:_TAG_BYTES]
-    data = _apply_key_stream(tag, encrypted[_TAG_BYTES:])
-    if hmac.compare_digest(tag, _authenticate(data)):
+def _decrypt(encrypted: bytes, name: str, type_name: str) -> str:
+    if (data := cipher.decrypt(encrypted)) is not None:
         return data.decode()
     _report_omission(name)
-    return _UNKNOWN
+    return json.dumps(["output", type_name, None])  # This decodes to a `Placeholder`.
 
 
 @cache
@@ -155,22 +155,3 @@ def _report_omission(name: str) -> None:
         "another key, as in an earlier job. It keeps the value from this set-up, if it has one",
         name,
     )
-
-
-def _authenticate(data: bytes) -> bytes:
-    return hmac.digest(_get_key(), b"credential tag " + data, "sha256")[:_TAG_BYTES]
-
-
-def _apply_key_stream(tag: bytes, data: bytes) -> bytes:
-    stream = hashlib.shake_256(hmac.digest(_get_key(), b"credential stream " + tag, "sha256")).digest(len(data))
-    return (int.from_bytes(data, "big") ^ int.from_bytes(stream, "big")).to_bytes(len(data), "big")
-
-
-def _get_key() -> bytes:
-    return os.environ.get(env.JOB_SECRET, "").encode() or _draw_key()
-
-
-@cache
-def _draw_key() -> bytes:
-    """Return the key of a process that no operator has started."""
-    return os.urandom(32)
