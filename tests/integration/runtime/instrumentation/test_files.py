@@ -105,6 +105,7 @@ class Job:
 @pytest.fixture
 def job(tmp_path, monkeypatch):
     monkeypatch.setenv(env.JOB_DIR, str(tmp_path / "job"))
+    monkeypatch.setenv(env.JOB_SECRET, "first job")
     return Job(tmp_path)
 
 
@@ -556,13 +557,13 @@ def test_mapped_array_is_put_back(job):
     assert np.load(job.out / "losses.npy").tolist() == [1, 2, 3, 4, 5, 6]
 
 
-def test_database_that_set_up_changes_is_named(job):
+def test_set_up_that_changes_a_database_is_an_obstacle(job):
     def set_up(out):
         with closing(sqlite3.connect(out / "losses.db")) as database:
             database.executescript("drop table if exists losses; create table losses(step)")
 
     assert not job.run(do_nothing, 0, 3, set_up) and "losses.db" in job.seen.obstacle
-    assert not job.run(do_nothing, 3, 6, set_up) and "losses.db, which the set-up may have" in job.seen.possible[0]
+    assert not job.run(do_nothing, 3, 6, set_up) and job.seen.certain == job.seen.possible == []
 
 
 CREATE = "create table if not exists t(key text primary key, a, b)"
@@ -582,6 +583,10 @@ DATABASE_HABITS = {
         "update t set a = a + 1",
     ),
     "tuned": (f"pragma temp_store = memory; {CREATE}; replace into t values (1, 0, 0)", "update t set a = a + {0}"),
+    "dropped column": (
+        f"{CREATE}; alter table t add column c; alter table t drop column c; replace into t values (1, 0, 0)",
+        "update t set a = a + {0}",
+    ),
     "dropped counter": (
         f"drop table if exists t; {CREATE}; insert into t values (1, 0, random())",
         "update t set a = a + 1, b = 0",
@@ -675,26 +680,27 @@ COUNT = "update t set a = a + 1 where owner = 'own'"
 ADD = "insert into t values ('own', {0})"
 CLEAR = "delete from t where owner = 'own'"
 REUSE = "insert into t values ('other', 'new')"
-SHARED_HABITS = {  # The set-up, a step, what another program does after the repeated set-up, and the report.
-    "read": ("select * from t", "select * from t", TAKE, "possible"),
-    "other table": ("create table if not exists log(a); delete from log", "insert into log values (1)", TAKE, ""),
-    "deleted row": (OWN_ROW, COUNT, TAKE, "possible"),
-    "deleted by both": (CLEAR, ADD, TAKE, "possible"),
-    "reused rowid": (CLEAR, ADD, REUSE, "certain"),
-    "dropped table": (f"drop table t; {QUEUE}", ADD, REUSE, "certain"),
-    "claimed row": (OWN_ROW, COUNT, "update t set owner = 'other' where rowid = 9", "certain"),
+SHARED_HABITS = {  # The set-up, a step, what another program does after the repeated set-up, and the job's values.
+    "read": ("select * from t", "select * from t", TAKE, []),
+    "other table": ("create table if not exists log(a); delete from log", "insert into log values (1)", TAKE, []),
+    "deleted row": (OWN_ROW, COUNT, TAKE, [3]),
+    "deleted by both": (CLEAR, ADD, TAKE, [1, 2, 3]),
+    "reused rowid": (CLEAR, ADD, REUSE, [1, 2, 3]),
+    "dropped table": (f"drop table t; {QUEUE}", ADD, REUSE, [1, 2, 3]),
+    "claimed row": (OWN_ROW, COUNT, "update t set owner = 'other', a = 7 where rowid = 9", []),
+    "consumed rows": ("select * from t", ADD, CLEAR, []),
     "unique name": (
         f"create unique index if not exists i on t(a); {CLEAR}",
         ADD,
         "insert into t (rowid, owner, a) values (99, 'other', 2)",
-        "certain",
+        [1, 3],
     ),
 }
 
 
 @pytest.mark.parametrize(("habit", "mode"), [*zip(SHARED_HABITS, itertools.cycle(["delete", "wal"]))])
 def test_recovery_leaves_the_work_of_another_writer(job, habit, mode):
-    set_up, step, meanwhile, report = SHARED_HABITS[habit]
+    set_up, step, meanwhile, values = SHARED_HABITS[habit]
     script = DatabaseScript(set_up, step, mode=mode)
     write_as_other_program(job.out, f"{QUEUE}; insert into t values ('other', 'first'), ('other', 'second')")
     assert not job.run(script.save, 0, 4, script.set_up)
@@ -708,33 +714,128 @@ def test_recovery_leaves_the_work_of_another_writer(job, habit, mode):
         assert read_rows(job.out, "owner = 'other'") == before
 
     assert not job.start(program)
-    assert (bool(job.seen.certain), bool(job.seen.possible)) == (report == "certain", report == "possible")
-    if habit.startswith("deleted"):
-        assert [a for _, a in read_rows(job.out, "owner = 'own'")] in ([3], [1, 2, 3])
+    assert [a for _, a in read_rows(job.out, "owner = 'own'")] == values and not job.seen.certain
+    assert job.seen.possible or habit not in ("claimed row", "unique name")
 
 
-@pytest.mark.parametrize(
-    "step", ["select * from t", "create table if not exists log(a); insert into log values (1)", ADD]
-)
-def test_state_has_no_rows_of_another_writer(job, step):
-    script = DatabaseScript(QUEUE, step)
+def test_value_that_another_program_sets_back_and_forth_stays(job):
+    script = DatabaseScript(OWN_ROW, COUNT)
 
     def save(out, step):
         script.save(out, step)
+        write_as_other_program(out, f"update t set a = {step % 2} where owner = 'other'")
+
+    write_as_other_program(job.out, f"{QUEUE}; insert into t values ('other', 0)")
+    assert not job.run(save, 0, 10, script.set_up) and not job.run(save, 9, 9, script.set_up)
+    assert read_rows(job.out, "owner = 'other'") == [("other", 0)] and job.seen.possible and not job.seen.certain
+
+
+@pytest.mark.parametrize("style", ["one connection", "connection for each step"])
+def test_row_returns_in_a_shared_table_that_no_file_of_ours_shows(job, style):
+    script = DatabaseScript(f"{QUEUE}; {OWN_ROW}", COUNT)
+
+    def save(out, step):
+        if style == "connection for each step":
+            script.database = sqlite3.connect(out / "losses #1.db", isolation_level=None)
+        script.save(out, step)
         write_as_other_program(out, "insert into t values ('other', 'confidential')")
 
-    assert not job.run(save, 0, 6, script.set_up)
-    assert not any("confidential" in state for state in job.seen.states.values())
-    assert not job.run(save, 6, 6, script.set_up) and not job.seen.certain
-    assert step != ADD or "losses #1.db" in job.seen.possible[0]
+    assert not job.run(save, 0, 4, script.set_up) and not job.start(lambda: script.set_up(job.out))
+    written = [file.read_text() for file in (job.folder / "job").rglob("*") if file.is_file()]
+    assert not job.run(save, 3, 6, script.set_up) and job.seen.certain == job.seen.possible == []
+    assert read_rows(job.out) == [("other", "confidential")] * 7 + [("own", 6)]
+    assert not any("confidential" in text for text in [*written, *job.seen.states.values()])
 
 
-def test_uncommitted_row_whose_rowid_was_reused_is_named(job):
+@pytest.mark.parametrize(
+    ("habit", "is_shared", "last_step", "report"),
+    [
+        ("counter", False, 4, ""),
+        ("counter", True, 3, ""),
+        ("dropped table", True, 3, ""),
+        ("column", True, 4, "possible"),
+        ("dropped table", True, 4, "certain"),
+    ],
+)
+def test_later_job_continues_a_database(job, monkeypatch, habit, is_shared, last_step, report):
+    script = DatabaseScript(*DATABASE_HABITS[habit])
+
+    def save(out, step):
+        script.save(out, step)
+        write_as_other_program(out, "create table if not exists other(a); insert into other values (1);" * is_shared)
+
+    assert not job.run(save, 0, last_step, script.set_up)
+    monkeypatch.setenv(env.JOB_SECRET, "later job")
+    assert not job.run(save, 3, 6, script.set_up)
+    assert (bool(job.seen.certain), bool(job.seen.possible)) == (report == "certain", report == "possible")
+    if report != "certain":
+        script.assert_undisturbed(job)
+
+
+@pytest.mark.parametrize("writer", ["lost step", "other rank", "child process"])
+def test_dropped_table_that_the_state_of_a_rank_lacks(job, writer):
+    script = DatabaseScript(*DATABASE_HABITS["late table"])
+
+    def save(out, step):
+        if writer == "child process":
+            time.sleep(0.02)  # The times of files are coarse.
+            write_as_other_program(out, f"{QUEUE}; {ADD.format(step)}")
+        elif writer == "other rank" or step == 4:
+            script.save(out, step)
+
+    assert not job.run(save, 0, 4, script.set_up)
+    if writer == "other rank":
+        state = json.loads(job.seen.states[3])
+        job.seen.states[3] = json.dumps(state | {"databases": {path: {} for path in state["databases"]}})
+    assert not job.run(save, 3, 3, script.set_up)
+    assert bool(job.seen.certain) == (writer == "child process") and not job.seen.possible
+
+
+WHOLE_TABLE = {"name": "t", "schema": [CREATE], "keys": ["key"], "columns": ["a", "b"], "committed": {}}
+COLUMN_ROWS = [[str(key), key / 7, [f"0{key}"]] if key <= 3 else [str(key), None, ["00"]] for key in range(1, 9)]
+
+
+@pytest.mark.parametrize(
+    ("habit", "saved"),
+    [
+        ("column", {"t": WHOLE_TABLE | {"count": 8, "rows": COLUMN_ROWS}, "unwritten": {}}),
+        ("dropped table", {"t": WHOLE_TABLE | {"count": 3, "rows": [[key, 1, 2] for key in "123"]}}),
+        ("dropped table", {"t": None}),
+        ("dropped table", None),
+    ],
+    ids=["reset rows", "removed rows", "table without rows", "release 0.7.0"],
+)
+def test_database_in_an_older_state(job, habit, saved):
+    script = DatabaseScript(*DATABASE_HABITS[habit])
+    assert not job.run(script.save, 0, 4, script.set_up)
+    state = json.loads(job.seen.states[3])
+    (path,) = state.pop("databases")
+    job.seen.states[3] = json.dumps(state | ({"databases": {path: saved}} if saved else {}))
+    assert not job.run(script.save, 3, 6, script.set_up)
+    if saved and saved["t"]:
+        script.assert_undisturbed(job)
+    else:
+        assert "losses #1.db" in job.seen.certain[0]
+
+
+def test_uncommitted_row_whose_rowid_was_reused_comes_back(job):
     script = DatabaseScript(QUEUE, ADD, commit_every=6)
     assert not job.run(script.save, 0, 4, script.set_up)
     write_as_other_program(job.out, REUSE)
-    assert not job.run(script.save, 3, 3, script.set_up)
-    assert read_rows(job.out) == [("other", "new")] and "losses #1.db" in job.seen.certain[0]
+    assert not job.run(script.save, 3, 3, script.set_up) and not job.seen.certain
+    assert read_rows(job.out) == [("other", "new"), ("own", 1), ("own", 2), ("own", 3)]
+
+
+def test_connection_of_a_repeated_set_up_is_as_in_the_first(job):
+    def set_up(out):
+        script.set_up(out)
+        with closing(sqlite3.connect(out / "losses #1.db")) as database:
+            database.execute("pragma temp_store = memory")
+            queries = ("pragma temp_store", "pragma recursive_triggers", "select count(*) from sqlite_temp_master")
+            assert [database.execute(query).fetchone()[0] for query in queries] == [2, 0, 0]
+
+    script = DatabaseScript(*DATABASE_HABITS["counter"])
+    assert not job.run(script.save, 0, 4, set_up) and not job.run(script.save, 3, 6, set_up)
 
 
 def test_old_view_of_a_reading_transaction_is_not_put_back(job):
@@ -788,26 +889,30 @@ def test_another_rank_is_no_other_program(job):
     assert read_rows(job.out) == [("own", 6)] and job.seen.certain == job.seen.possible == []
 
 
-def test_later_call_gets_its_own_rows(job):
+@pytest.mark.parametrize("skips_first_call", [False, True])
+def test_later_call_gets_its_own_rows(job, skips_first_call):
     script = DatabaseScript(*DATABASE_HABITS["counter"])
 
-    def program(*calls):
+    def program(calls):
         script.set_up(job.out)
-        for call_id, (start, stop) in enumerate(calls, 1):
+        for call_id, (start, stop) in calls.items():
+            script.database.execute("replace into t values ('fold 2', 0, null)" * (call_id == 2))
+            job.seen.states = job.seen.calls[call_id]
             job.train(script.save, start, stop, call_id=call_id)
 
-    assert not job.start(lambda: program((0, 3), (0, 7)))
-    assert not job.start(lambda: program((3, 3), (6, 7)))
-    assert read_rows(job.out) == [("total", 6 + 28, None)] and not job.seen.certain
+    job.seen.calls = {1: {}, 2: {}}
+    assert not job.start(lambda: program({1: (0, 3), 2: (0, 7)}))
+    assert not job.start(lambda: program({2: (6, 7)} if skips_first_call else {1: (3, 3), 2: (6, 7)}))
+    assert read_rows(job.out) == [("fold 2", 28, None), ("total", 6 + 28, None)] and not job.seen.certain
 
 
 @pytest.mark.parametrize("value", ["zeroblob(600000)", f"'{HUGGING_FACE}'"], ids=["large", "credential"])
 @pytest.mark.parametrize("is_reset", [False, True])
-def test_table_that_no_state_holds_is_lost_only_if_it_is_reset(job, value, is_reset):
+def test_table_is_lost_only_if_it_is_large_and_reset(job, value, is_reset):
     set_up = f"{CREATE}; create table if not exists p(id integer primary key, step); replace into p values (1, 0)"
     step = f"replace into t values ({{0}}, {value}, 0);update p set step = {{0}}"
     DatabaseScript(set_up + "; delete from t" * is_reset, step).recover(job)
-    assert ["losses #1.db" in each for each in job.seen.certain] == [True] * is_reset
+    assert ["losses #1.db" in each for each in job.seen.certain] == [True] * (is_reset and "zeroblob" in value)
     assert HUGGING_FACE not in job.seen.states[3] and len(job.seen.states[3]) < 10_000
 
 

@@ -52,12 +52,11 @@ logger = logging.getLogger(__name__)
 
 _MAX_TRIGGER_BYTES = 1024
 _MAX_PERIODS = 64
+_MAX_DATABASES = 8
 _CLOCK_TICK_SECONDS = 0.05
 """The times of files are coarse."""
 _NO_OUTPUT = re.compile(r"^/(dev|proc|sys)/|/tmp\w{8}[^/]*$|/(mlflow\.db|\.coverage)[^/]*$|\.disttrain-")
 
-_DATABASE_SUFFIXES = ("", "-wal", "-journal")
-"""The files of a database that only a writer changes."""
 _RUNTIME_FILE = re.compile(rf"{paths.CHECKPOINTS}/|{paths.FENCE}|{paths.PRIVACY}|\.")
 
 _COMMANDS = Patch("{os:system, subprocess:Popen.__init__}", feature=Feature.OUTPUT_FOLDERS, scope=Scope.PARENT)
@@ -94,8 +93,8 @@ class ClearedFiles:
         self._read_names: deque[str] = deque(maxlen=MAX_FILES)
         self._native: set[str] = set()
         """The files in which a library may change anything, such as a database."""
-        self._databases = databases.Databases()
-        self._changed_databases: set[str] = set()
+        self._databases: dict[str, databases.Database] = {}
+        """The last databases to which a set-up has connected."""
         self._returned: set[str] = set()
         """The files, other than logs, to which this rank has given their last version."""
         self._moved_ends: set[str] = set()
@@ -140,28 +139,24 @@ class ClearedFiles:
             return
         self._native.add(path)
         if is_database and _may_be_output(path):
-            self._databases.add(path)
+            database = self._databases.pop(path, None) or databases.Database(path, lambda: self.is_watching)
+            self._databases = dict([*self._databases.items(), (path, database)][-_MAX_DATABASES:])
             if self.is_repeated and not is_volume_hanging():
                 with suppress(OSError), lock_archive():
                     is_from_training = self.is_result(path) or self.is_from_training(f"{path}-wal")
-                    self._databases.keep_summary(path, is_from_training=is_from_training)
+                    database.keep_earlier_tables(is_from_training=is_from_training)
 
     @guarded(Feature.OUTPUT_FOLDERS)
     def get_connections(self, path: str) -> Connections | None:
         """Return what follows the script's connections to a database, if a set-up has opened it."""
-        return self._databases.connections.get(path)
-
-    def _find_changed_databases(self) -> list[str]:
-        """Return the databases that have been written since the latest set-up began."""
-        return [path for path in self._databases.paths if any(self._is_modified(path + x) for x in _DATABASE_SUFFIXES)]
+        return self._databases[path].connections if path in self._databases else None
 
     @guarded(Feature.OUTPUT_FOLDERS)
     def capture_databases(self) -> databases.SavedDatabases:
         """Return the record of the databases for a state. One that the job only reads is left out."""
-        if not self._databases.paths or is_volume_hanging():
+        if not self._databases or is_volume_hanging():
             return {}
-        self._changed_databases.update(self._find_changed_databases())
-        return self._databases.capture(filter(self._changed_databases.__contains__, self._databases.paths))
+        return {path: saved for path, each in self._databases.items() if (saved := each.capture()) is not None}
 
     def note_read_name(self, file: object) -> None:
         """Note the name of a file that any code of the set-up reads. This is cheap enough for a scan of a dataset."""
@@ -275,10 +270,8 @@ class ClearedFiles:
         """Find the files that the set-up has changed in a way that can be neither seen nor undone."""
         if is_volume_hanging():
             return
-        for connections in self._databases.connections.values():
-            connections.forget_version()  # The set-up of another rank may have created a table.
-        for path in () if self.is_repeated else self._find_changed_databases():
-            self._databases.record_initial_values(path)
+        for database in self._databases.values():
+            database.record_initial_tables()
         held = _list_written_descriptors() - {*self._logs.list_streams().values()}
         self._native = {path for path in self._native | held if _may_be_output(path) and self._is_modified(path)}
         if self._native and self._is_first_call:
@@ -330,7 +323,7 @@ class ClearedFiles:
     @property
     def has_files(self) -> bool:
         """Whether `put_back` or `rewind` may have anything to do."""
-        if self._returned or (self._databases.paths and not is_volume_hanging()):
+        if self._returned or (self._databases and not is_volume_hanging()):
             return True
         return bool(self.list_kept() or (self._may_have_archive and rewind.list_versions()))
 
@@ -382,15 +375,14 @@ class ClearedFiles:
     @guarded(Feature.OUTPUT_FOLDERS)
     def rewind_databases(self, saved: databases.SavedDatabases) -> None:
         """Return the rows that the set-up has reset to the restored step, after `put_back`."""
-        self._changed_databases.update(saved)
         with suppress(OSError), lock_archive():
-            for path in self._databases.paths:
-                outcome = self._databases.put_back(path, saved.get(path), is_removed=path in self.lost)
+            for path, database in self._databases.items():
+                outcome = database.put_back(saved.get(path), is_removed=path in self.lost)
                 self.lost = [each for each in self.lost if each != path] + [path] * (outcome is databases.Outcome.LOST)
                 if outcome is databases.Outcome.UNCHECKED:
                     self._native.add(path)
-                elif self._databases.is_summarized(path) and None not in saved.get(path, {"": None}).values():
-                    self._native -= {path + suffix for suffix in (*_DATABASE_SUFFIXES, "-shm")}
+                elif outcome is databases.Outcome.BACK:
+                    self._native -= {path + suffix for suffix in ("", "-wal", "-journal", "-shm")}
 
     def _seek_ends(self) -> None:
         for stream, path in self._logs.list_streams().items():
@@ -400,8 +392,8 @@ class ClearedFiles:
 
     def discard_last_versions(self) -> None:
         """Delete what `rewind` needs, because training has made a step."""
-        for record in self._databases.forget_set_ups():
-            run_or_defer(record.unlink)
+        for database in self._databases.values():
+            database.discard_earlier_tables()
         if self._moved_ends:
             run_or_defer(rewind.discard_versions)
         self._returned.clear()

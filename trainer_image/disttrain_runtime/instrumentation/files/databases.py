@@ -1,310 +1,265 @@
-"""`Databases`: returns the rows that a repeated set-up has removed from an SQLite database, or has reset in it.
+"""`Database`: makes the changes of training again that a restart has undone in an SQLite database.
 
     database.execute("insert or replace into progress values ('run', 0)")
     for batch in loader:
         database.execute("update progress set steps = steps + 1")
 
-Each state has the small tables that the job writes, unless another program is seen to write to their database. That
-may still happen, and a set-up may record its own start. So a row returns to the restored step only if the job's own
-connections have removed it or have given it a value that the first set-up gave it, or if the failure has kept the
-script from committing it. No row is overwritten that another program has written since.
+A state holds how the job's tables differ from what the set-up has left, such as "`steps` went from 0 to 40". A recovery
+repeats each change whose old value is there again, in the tables that a set-up writes and in those that had uncommitted
+rows. Any other value stays, because a lost step or another program has written it.
+
+The differences may include the rows of other programs. They are therefore encrypted, unless SQLite confirms that one
+connection of this rank has made all of them.
 """
 
 from __future__ import annotations
 
+import base64
 import hashlib
 import json
 import os
 import sys
-from collections import defaultdict
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import AbstractContextManager, suppress
 from enum import Enum, auto
+from functools import partial
+from itertools import chain, islice
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from disttrain_contract.credentials import find_credential_in_file
+from disttrain_contract.credentials import find_credential
 from disttrain_runtime.instrumentation import records
 from disttrain_runtime.instrumentation.files import tables
-from disttrain_runtime.instrumentation.files.connections import Changes, Connections
-from disttrain_runtime.instrumentation.files.tables import Row, Table
+from disttrain_runtime.instrumentation.files.connections import Connections
+from disttrain_runtime.instrumentation.files.tables import MISSING, RowChange, Table
+from disttrain_runtime.system import cipher
+from disttrain_runtime.system.volume_state import run_or_defer
 
-_MAX_DATABASES = 8
-_MAX_BYTES = 1024 * 1024
-"""The limit for the tables of a database, which each snapshot copies."""
+_MAX_NAMES = 256
+_BLOB = "\0"
+"""The key of a blob in JSON. No column can have this name."""
+_OWN, _SET, _CLEARED = "own", "set", "cleared"
+"""The kinds of write to a table: one outside a repeated set-up, any of a set-up, and one of those that removes rows."""
 
 SavedDatabases = dict[str, dict[str, Any]]
-"""For each database, the fields of each `Table`, or None for one that is left out. An empty name stands for all.
-
-A table that the job does not write has no fields.
-"""
+"""For each database, the fields of a `_SavedTable` for each table that the rank writes."""
 
 
 class Outcome(Enum):
-    """Whether the job's rows are as in the restored state."""
+    """Whether the job's rows are as in the restored state. Without evidence, the caller goes by the file's time."""
 
     BACK = auto()
+    NO_EVIDENCE = auto()
     UNCHECKED = auto()
     LOST = auto()
 
 
-class _TakenError(ValueError):
-    """A row cannot return without replacing one of another program."""
+class _SavedTable(NamedTuple):
+    """What a state holds of a table.
+
+    Attributes:
+        length: See `Table`.
+        outline: See `Table`.
+        initial_outlines: Those with which a set-up had left the table, if they differ.
+        changes: The result of `_encode` for the schema, the keys, the last number and the changes, if they are known.
+        is_pending: Whether some of them may not have been committed.
+        is_volatile: Whether another writer may undo changes, because some were undone during training.
+    """
+
+    length: int
+    outline: str = ""
+    initial_outlines: Sequence[str] = ()
+    changes: str = ""
+    is_pending: bool = False
+    is_volatile: bool = False
 
 
-class _Summary(NamedTuple):
-    """The length of a table, and the digests of the keys and of the values in its first rows."""
+class Database:
+    """A database to which a set-up of this rank has connected. `is_in_set_up` returns whether one is running."""
 
-    length: int = 0
-    keys: Collection[str] = ()
-    values: Collection[str] = ()
+    def __init__(self, path: str, is_in_set_up: Callable[[], bool]) -> None:
+        self._path, self._is_in_set_up = path, is_in_set_up
+        self.connections = Connections(path, self._note_write)
+        self._writes: set[tuple[str, str]] = set()
+        self._initial: list[dict[str, Table]] = []
+        """The tables at the beginning of this training call, and of the first one. A restart may find either again."""
+        self._changed: dict[str, set[tables.Values]] = {}
+        self._volatile: set[str] = set()
+        self._is_repeated = self._is_removed = False
 
+    def _note_write(self, name: str, is_removal: bool) -> None:
+        kinds = {_OWN: not self._is_repeated, _SET: self._is_in_set_up(), _CLEARED: self._is_in_set_up() and is_removal}
+        for write in {(kind, name) for kind, applies in kinds.items() if applies} - self._writes:
+            self._writes.add(write)  # One rank may reset the rows that another has written.
+            run_or_defer(partial(_append, self._locate("writes"), json.dumps(write)))
 
-class _Authorship:
-    """Tells which of the present rows of a table, and which of its gaps, are the work of the job's repeated set-ups."""
+    def _read_writes(self) -> set[tuple[str, str]]:
+        """Return the kind and the table of each write of any rank or start."""
+        writes = set(self._writes)
+        with suppress(OSError):
+            for line in self._locate("writes").read_text().splitlines():
+                with suppress(ValueError):  # A kill may have cut the line.
+                    writes.add(tuple(json.loads(line)))
+        return writes
 
-    def __init__(
-        self, name: str, present: Table | None, changes: Changes, initial: set[str], *, is_removed: bool = False
-    ) -> None:
-        self._name, self._changes = name, changes
-        self.rows = present.index_rows() if present else {}
-        self._is_dropped = is_removed or changes.has("drop", name)
-        # A new table has no triggers, but each set-up fills it with the same keys.
-        is_filled = is_removed or (self._is_dropped and changes.has("insert", name))
-        self._filled = initial if is_filled else set()
-        self.has_deleted = self._is_dropped or changes.has("delete", name)
-        self.has_removed_rows = self._is_dropped or changes.has("remove", name)
-
-    def has_touched(self, key: str) -> bool:
-        return self._is_dropped or self._changes.has("touch", key)
-
-    def has_removed(self, key: str) -> bool:
-        return self._is_dropped or self._changes.has("remove", key)
-
-    def has_left(self, key: str) -> bool:
-        """Return whether a row, or its absence, is as the job has left it."""
-        if key not in self.rows:
-            return self.has_removed(key)
-        return key in self._filled or self._changes.has("leave", tables.digest_row(self._name, self.rows[key]))
-
-
-class Databases:
-    """The last databases to which the set-ups of one rank have connected."""
-
-    def __init__(self) -> None:
-        self.connections: dict[str, Connections] = {}
-        self._earlier: dict[str, dict[str, _Summary]] = {}
-        """The tables of those that training has written, from before a repeated set-up could change them."""
-        self._removed: set[str] = set()
-        self._emptied: set[tuple[str, str]] = set()
-        self._reset: dict[tuple[str, str], set[str]] = defaultdict(set)
-        """The keys that a set-up has reset in each table. A later call needs these rows too, in a later version."""
-
-    @property
-    def paths(self) -> list[str]:
-        """The databases, with the latest last."""
-        return list(self.connections)
-
-    def add(self, path: str) -> None:
-        """Note that a set-up connects to a database."""
-        new = Connections(path, _locate_record(path, "writers"), _locate_record(path, "changes"))
-        self.connections[path] = self.connections.pop(path, new)
-        self.connections = dict([*self.connections.items()][-_MAX_DATABASES:])
-
-    def keep_summary(self, path: str, *, is_from_training: bool) -> None:
-        """Summarize a database before a repeated set-up connects to it. The caller keeps the other ranks out.
-
-        The first summary wins, because another rank or a start that was killed may have reset the database since.
-        """
-        record = _locate_record(path, "earlier")
+    def keep_earlier_tables(self, *, is_from_training: bool) -> None:
+        """Record the tables before a repeated set-up connects. The first rank or start to do so wins."""
+        self._is_repeated = True
         with _ignore_errors():
-            if is_from_training and not record.exists():
-                _locate_record(path, "changes").unlink(missing_ok=True)
-                records.replace_record(record, json.dumps(_summarize(path)))
-            found = json.loads(record.read_text()).items()
-            self._earlier[path] = {name: _Summary(size, {*keys}, {*values}) for name, (size, keys, values) in found}
-            self.connections[path].is_repeated = True
+            if is_from_training and not self._locate("before").exists():
+                found = self._read_tables()
+                fields = {name: [*each[:-1], each.rows and [*each.rows.items()]] for name, each in found.items()}
+                records.replace_record(self._locate("before"), _encode(fields, is_secret=True))
 
-    def record_initial_values(self, path: str) -> None:
-        """Remember a database as the first set-up of a training call has left it."""
+    def _read_earlier_tables(self) -> dict[str, Table]:
+        found = {}
+        with suppress(OSError):
+            for name, (*fields, rows) in (_decode(self._locate("before").read_text()) or {}).items():
+                indexed = None if rows is None else {tuple(key): tuple(values) for key, values in rows}
+                found[name] = Table._make([*fields, indexed])
+        return found
+
+    def discard_earlier_tables(self) -> None:
+        """Delete the record of `keep_earlier_tables`, because training has made a step."""
+        if self._is_repeated:
+            run_or_defer(self._locate("before").unlink)
+        self._is_repeated = self._is_removed = False
+
+    def record_initial_tables(self) -> None:
+        """Read the database as the set-up of a training call has left it."""
+        self._initial, self._changed = self._initial[-1:], {}
         with _ignore_errors():
-            digests = _read_initial_values(path)
-            for summary in _summarize(path).values():
-                digests.update(summary.keys, summary.values)
-            records.replace_record(_locate_record(path, f"initial-{records.get_rank()}"), "\n".join(digests))
+            if not self._initial:
+                self.connections.begin_counting_writers()
+            self._initial.insert(0, self._read_tables())
 
-    def is_summarized(self, path: str) -> bool:
-        """Return whether `put_back` can see what the set-up has changed in a database."""
-        return path in self._earlier
+    def capture(self) -> dict[str, Any] | None:
+        """Return the record for a state, or None if the tables cannot be read. Call this in the script's thread."""
+        if not self._writes:
+            return {}
+        with _ignore_errors():
+            found = self._read_tables({name for _, name in list(self._writes)})
+            is_private, is_pending = self.connections.has_one_writer(), self.connections.has_pending_writes()
+            return {
+                name: self._save_table(name, each, is_private, is_pending)._asdict() for name, each in found.items()
+            }
+        return None
 
-    def put_back(self, path: str, saved: Mapping[str, Any] | None, *, is_removed: bool) -> Outcome:
-        """Return what the job's set-ups have reset in a database to a state. Nothing is written if any of it is lost.
+    def _read_tables(self, names: Collection[str] | None = None) -> dict[str, Table]:
+        with self.connections.open_cursor() as cursor:
+            return tables.read_tables(cursor, names, {name for kind, name in list(self._writes) if kind == _CLEARED})
 
-        Args:
-            path: The database.
-            saved: Its item in the result of `capture`, or None if the state has none.
-            is_removed: Whether the set-up has replaced the whole file.
-        """
-        self._removed.update([path] * is_removed)
-        if path in self._removed and (saved is None or None in saved.values()):
+    def _save_table(self, name: str, table: Table, is_private: bool, is_pending: bool) -> _SavedTable:
+        initial, text = [each.get(name, MISSING) for each in self._initial], ""
+        if initial and all(each.rows is not None for each in (table, *initial)):
+            changes = [change for each in initial for change in tables.list_changes(each, table)]
+            before, self._changed[name] = self._changed.get(name, set()), {change.key for change in changes}
+            self._volatile.update([name] * (not is_private and not before <= self._changed[name]))
+            is_secret = not is_private or _has_credential(table, changes)
+            text = _encode([table.schema, table.keys, tables.find_last_number(table), changes], is_secret=is_secret)
+        outlines = [each.outline for each in initial if each.outline != table.outline]
+        return _SavedTable(table.length, table.outline, outlines, text, is_pending, name in self._volatile)
+
+    def put_back(self, saved: Mapping[str, Any] | None, *, is_removed: bool) -> Outcome:
+        """Repeat the changes in a result of `capture`. `is_removed` says whether the set-up has replaced the file."""
+        self._is_removed |= is_removed
+        writes, earlier = self._read_writes(), self._read_earlier_tables()
+        own = {name for kind, name in writes if kind == _OWN}  # The state of some rank has these tables.
+        outcomes = [Outcome.BACK]
+        if saved is None or "" in saved:
+            saved, own, outcomes = {}, set(), [Outcome.NO_EVIDENCE]
+        if self._is_removed and not (own or saved):
             return Outcome.LOST
-        wanted = {name: Table(**fields) for name, fields in (saved or {}).items() if fields}
-        earlier, connections = self._earlier.get(path, {}), self.connections[path]
-        connections.forget_version()
-        changes = connections.read_changes()
-        outcome = Outcome.UNCHECKED if saved and not wanted and connections.is_shared() else Outcome.BACK
-        is_reset = path in self._removed or any(name in wanted or changes.has("write", name) for name in earlier)
-        if not (is_reset or any(table.committed for table in wanted.values())):
-            return outcome
-        with _ignore_errors(), tables.open_database(path) as database, tables.change_atomically(database):
-            counts, initial = tables.count_rows(database), _read_initial_values(path)
-            present = tables.read_tables(database, counts)
-            if path in self._removed and (saved or {}).keys() - wanted.keys() - counts.keys():
+        is_private = self.connections.has_one_writer()
+        for name, fields in (dict.fromkeys(earlier.keys() - own - saved.keys()) | dict(saved)).items():
+            is_pending = bool(fields and (fields.get("is_pending") or fields.get("committed")))
+            if fields is None and self._is_removed:
                 return Outcome.LOST
-            for name in earlier.keys() - wanted.keys():
-                if saved is None or name in saved or "" in saved:  # Otherwise a lost step has created it.
-                    own = _Authorship(name, present.get(name), changes, initial)
-                    is_reset = saved is not None and _has_reset_values(present.get(name), own, earlier[name], initial)
-                    if is_reset or (own.has_removed_rows and counts.get(name, 0) < earlier[name].length):
-                        return Outcome.LOST
-            for name, table in wanted.items():
-                own = _Authorship(name, present.get(name), changes, initial, is_removed=path in self._removed)
-                keys, is_certain = self._select_rows(path, table, own, initial)
-                if keys:
-                    connections.note_rows(name, _write_rows(database, table, present.get(name), keys, own))
-                outcome = outcome if is_certain else Outcome.UNCHECKED
-            return outcome
-        return Outcome.LOST
-
-    def _select_rows(self, path: str, wanted: Table, own: _Authorship, initial: set[str]) -> tuple[set[str], bool]:
-        """Return the keys of the rows that must return to the state, and whether no others may be missing.
-
-        Raises:
-            _TakenError: Another program has written a row in the place of one of them.
-        """
-        place, rows, saved = (path, wanted.name), own.rows, wanted.cut_values().index_rows()
-        reset, is_certain = self._reset[place], True
-        unchanged: set[str] = set()
-        if (earlier := self._earlier.get(path, {}).get(wanted.name)) is not None:
-            digests = {key: {key, *wanted.digest_values(key, row)} for key, row in rows.items() if wanted.fits(row)}
-            before = {*earlier.keys, *earlier.values}
-            unchanged = {key for key in digests if digests[key] <= before}
-            changed = initial - before
-            found = {key for key in digests if not changed.isdisjoint(digests[key])} | ({*earlier.keys} - rows.keys())
-            # The key of a row that the set-up has removed may now be that of another program's row.
-            found.update(key for key in earlier.keys if own.has_removed(key) and not own.has_left(key))
-            reset.update(filter(own.has_touched, found - unchanged))
-            is_certain = found - unchanged <= reset
-            is_initial = all(own.has_left(key) and initial.issuperset(digests[key]) for key in digests)
-            if reset and is_initial and own.has_deleted and all(map(own.has_touched, earlier.keys)):
-                self._emptied.add(place)
-        keys = set(reset)
-        if path in self._removed or place in self._emptied:  # The lost steps may have removed some of its rows.
-            keys.update(saved, initial.intersection(rows))
-        taken = {key for key in keys & rows.keys() if not own.has_left(key)}
-        if any(key in saved and key not in unchanged and rows[key] != saved[key] for key in taken):
-            raise _TakenError
-        added = [key for key, row in wanted.committed.items() if row is None and key not in reset]
-        if any(rows[key] != saved.get(key) for key in added if key in rows):
-            # A lost step may have committed the row and changed it, unless the rest of the transaction is missing.
-            is_committed = any(rows.get(key) == saved.get(key) for key in wanted.committed)
-            if not is_committed and not rows.keys() >= {*added}:
-                raise _TakenError
-            is_certain = False
-        return (keys - taken) | {key for key, row in wanted.committed.items() if rows.get(key) == row}, is_certain
-
-    def forget_set_ups(self) -> list[Path]:
-        """Return the records that are no longer needed, because training has made a step."""
-        paths, self._earlier = [*self._earlier], {}
-        self._removed.clear()
-        self._emptied.clear()
-        self._reset.clear()
-        for connections in self.connections.values():
-            connections.begin_steps()
-        return [_locate_record(path, kind) for path in paths for kind in ("changes", "earlier")]
-
-    def capture(self, paths: Iterable[str]) -> SavedDatabases:
-        """Return the record of some databases for a state. Call this in the thread of the script."""
-        saved: SavedDatabases = {}
-        for path in paths:
-            (connections := self.connections[path]).look_for_writers()
-            if not (written := connections.list_written()):
+            if fields == {} or not ((_SET, name) in writes or is_pending or self._is_removed):
                 continue
-            saved[path] = {"": None}
-            with _ignore_errors(), tables.open_database(path) as database:
-                counts = tables.count_rows(database, tables.MAX_VALUES + 1)
-                own = {name: count for name, count in counts.items() if name in written}
-                found = {} if connections.is_shared() else _select_small_tables(database, own)
-                if found and database.connection.in_transaction:
-                    _find_uncommitted_rows(path, found)
-                saved[path] = {name: {} for name, count in counts.items() if count}
-                saved[path] |= {name: vars(found[name]) if name in found else None for name in own}
-        return saved
+            outcome, before = Outcome.LOST if self._is_removed else Outcome.NO_EVIDENCE, earlier.get(name, MISSING)
+            with _ignore_errors():
+                table = self._read_tables([name]).get(name, MISSING)
+                state = _SavedTable(**fields) if fields and "length" in fields else _convert(fields, table, before)
+                is_private &= not _is_encrypted(state.changes)
+                outcome = Outcome.LOST  # That is the result if the rows cannot be written.
+                is_cleared = (_CLEARED, name) in writes or self._is_removed
+                outcome = self._put_back_table(name, state, table, before, is_cleared)
+            outcomes.append(outcome)
+        self.connections.begin_counting_writers(is_private=is_private)  # Our own commits are no other writer.
+        return max(outcomes, key=lambda each: each.value)
+
+    def _put_back_table(self, name: str, saved: _SavedTable, table: Table, before: Table, is_cleared: bool) -> Outcome:
+        is_reset, is_exact = table.outline in saved.initial_outlines, True
+        if table.rows is not None and (decoded := _decode(saved.changes)):
+            schema, keys, last_number, items = decoded
+            changes = [RowChange(tuple(key), *others) for key, *others in items]
+            changes = tables.follow_moved_rows(changes, table, last_number)
+        elif is_reset and before.length == saved.length and None not in (before.rows, table.rows):
+            # A later job cannot decrypt the changes. It takes the last version if no lost step has added a row.
+            schema, keys, changes = before.schema, before.keys, tables.list_changes(table, before)
+            is_exact = before.outline == saved.outline
+        elif is_reset or (is_cleared and table.length < saved.length):
+            return Outcome.LOST
+        else:
+            return Outcome.UNCHECKED if saved.is_pending else Outcome.NO_EVIDENCE
+        may_insert, is_private = is_cleared or saved.is_pending, not _is_encrypted(saved.changes)
+        undone = tables.select_undone(changes, table, may_insert=may_insert, is_private=is_private)
+        if undone and saved.is_volatile and not (is_cleared and is_reset):
+            return Outcome.UNCHECKED
+        if undone or (table is MISSING and may_insert):
+            with self.connections.open_cursor(is_for_writing=True) as cursor:
+                cursor.execute("savepoint disttrain")
+                for statement in schema if table is MISSING else ():
+                    cursor.execute(statement)
+                tables.apply_changes(cursor, name, keys, undone)
+                table = tables.read_tables(cursor, [name]).get(name, MISSING)
+                cursor.execute("release disttrain")
+        if is_exact and all(change.is_in(table) for change in changes):
+            return Outcome.BACK
+        return Outcome.UNCHECKED if undone or saved.is_pending else Outcome.NO_EVIDENCE
+
+    def _locate(self, kind: str) -> Path:
+        name = hashlib.sha256(os.fsencode(self._path)).hexdigest()
+        return records.get_records_directory() / "databases" / f"{name}-{kind}"
 
 
-def _write_rows(
-    database: Any, wanted: Table, present: Table | None, keys: set[str], own: _Authorship
-) -> dict[str, Row | None]:
-    """Write some rows, and return them as they are read. Raises _TakenError if that has replaced another row."""
-    tables.write_rows(database, wanted, present, keys)
-    rows = tables.read_table(database, wanted.name, tables.count_rows(database)[wanted.name]).index_rows()
-    if any(key not in rows and not own.has_left(key) for key in own.rows.keys() - keys):
-        raise _TakenError
-    return {key: rows.get(key) for key in keys}
+def _convert(fields: Mapping[str, Any] | None, table: Table, before: Table) -> _SavedTable:
+    """Read an older state, which has all rows of a table or none. The rows that the set-up has changed return."""
+    if fields is None:
+        return _SavedTable(before.length)
+    size = len(fields["keys"])
+    rows = [tuple(bytes.fromhex(each[0]) if type(each) is list else each for each in row) for row in fields["rows"]]
+    wanted = MISSING._replace(columns=fields["columns"], rows={row[:size]: row[size:] for row in rows})
+    changed = {change.key for change in tables.list_changes(before, table)}
+    changes = [c for c in tables.list_changes(table, wanted) if c.old is None or (c.new and c.key in changed)]
+    text = _encode([fields["schema"], fields["keys"], 0, changes], is_secret=True)
+    return _SavedTable(len(rows), changes=text, is_pending=bool(fields["committed"]))
 
 
-def _select_small_tables(database: Any, counts: Mapping[str, int]) -> dict[str, Table]:
-    """Read the tables that fit into a state. One with a credential must not reach a checkpoint."""
-    found = {}
-    values, room = tables.MAX_VALUES, _MAX_BYTES
-    for name in sorted(counts, key=counts.__getitem__):
-        with suppress(sys.modules["sqlite3"].OperationalError):
-            if (size := tables.measure_table(database, name, counts[name], values)) is not None and size <= room:
-                table = tables.read_table(database, name, counts[name], is_whole=True)
-                if not find_credential_in_file("\n".join(_describe_texts(table, row) for row in table.rows)):
-                    found[name] = table
-                    values, room = values - table.count * len(table.keys + table.columns), room - size
-    return found
+def _has_credential(table: Table, changes: list[RowChange]) -> bool:
+    """The name of a value may be its column, or another text, as in a table of settings."""
+    values = chain.from_iterable(
+        (*each.key, *(each.old or {}).values(), *(each.new or {}).values()) for each in changes
+    )
+    texts = [each.decode("latin-1") if type(each) is bytes else each for each in values if type(each) in (str, bytes)]
+    names = chain(table.columns, islice(texts, _MAX_NAMES))
+    return bool(texts and (find_credential("\n".join(texts)) or any(find_credential("x", name) for name in names)))
 
 
-def _describe_texts(table: Table, row: Row) -> str:
-    """Return the texts of a row as settings. The name of one may be its column, or the text before it."""
-    texts = [(column, each) for column, each in zip(table.keys + table.columns, row, strict=True) if type(each) is str]
-    neighbors = [(before[1], after[1]) for before, after in zip(texts, texts[1:], strict=False)]
-    return "\n".join(f"{name} = {text}" for name, text in texts + neighbors)
+def _encode(value: object, *, is_secret: bool) -> str:
+    text = json.dumps(value, default=lambda blob: {_BLOB: blob.hex()})
+    return base64.b64encode(cipher.encrypt(text.encode())).decode() if is_secret else text
 
 
-def _find_uncommitted_rows(path: str, found: Mapping[str, Table]) -> None:
-    """Set `Table.committed` of the tables that the script's own connection has shown."""
-    with tables.open_committed(path) as database:
-        if not tables.is_being_written(database):  # The script only reads, and may not see the latest commits.
-            return
-        counts = {name: size for name, size in tables.count_rows(database, tables.MAX_VALUES).items() if name in found}
-        whole, cut = (tables.read_tables(database, counts, is_whole=each) for each in (True, False))
-    for name, table in found.items():
-        new, old, known = (each[name].index_rows() if name in each else {} for each in (found, whole, cut))
-        table.committed.update({key: known.get(key) for key in new.keys() | old if new.get(key) != old.get(key)})
+def _is_encrypted(text: str) -> bool:
+    return bool(text) and not text.startswith("[")
 
 
-def _summarize(path: str) -> dict[str, _Summary]:
-    with tables.open_database(path) as database:
-        counts = tables.count_rows(database)
-        found = tables.read_tables(database, counts)
-    summaries = {name: _Summary(count) for name, count in counts.items()}
-    for name, table in found.items():
-        rows = table.index_rows()
-        values = [digest for key, row in rows.items() for digest in table.digest_values(key, row)]
-        summaries[name] = _Summary(table.count, list(rows), values)
-    return summaries
-
-
-def _has_reset_values(table: Table | None, own: _Authorship, earlier: _Summary, initial: set[str]) -> bool:
-    """Return whether a table that the state lacks has values of the first set-up again."""
-    changed = initial.difference(earlier.values)
-    rows = [table.digest_values(key, row) for key, row in own.rows.items() if own.has_touched(key)] if table else []
-    reset = [values for row in rows if (values := [row[digest] for digest in changed.intersection(row)])]
-    # A text or a NULL in a single row is the status of the run, which an error handler may have changed.
-    return len(reset) > 1 or any(isinstance(value, int | float) for values in reset for value in values)
+def _decode(text: str) -> Any:
+    """Invert `_encode`. The result is None for an empty text, and for one that another job has encrypted."""
+    data = cipher.decrypt(base64.b64decode(text)) if _is_encrypted(text) else text
+    return json.loads(data or "null", object_hook=lambda item: bytes.fromhex(item[_BLOB]) if _BLOB in item else item)
 
 
 def _ignore_errors() -> AbstractContextManager[None]:
@@ -312,11 +267,8 @@ def _ignore_errors() -> AbstractContextManager[None]:
     return suppress(OSError, ValueError, sys.modules["sqlite3"].Error)
 
 
-def _read_initial_values(path: str) -> set[str]:
-    with suppress(OSError):
-        return set(_locate_record(path, f"initial-{records.get_rank()}").read_text().split())
-    return set()
-
-
-def _locate_record(path: str, kind: str) -> Path:
-    return records.get_records_directory() / "databases" / f"{hashlib.sha256(os.fsencode(path)).hexdigest()}-{kind}"
+def _append(record: Path, line: str) -> None:
+    if not record.exists():
+        record.parent.mkdir(parents=True, exist_ok=True)
+    with record.open("a") as file:
+        file.write(f"\n{line}")

@@ -1,225 +1,184 @@
-"""Reads and writes the tables of a script's SQLite database, for `databases`. Functions raise `sqlite3.Error`."""
+"""Reads SQLite tables, compares them and applies the differences, for `databases`. Queries raise `sqlite3.Error`."""
 
 from __future__ import annotations
 
-import gc
-import os
 import sys
-from collections.abc import Collection, Iterable, Iterator, Mapping
-from contextlib import closing, contextmanager, suppress
-from dataclasses import dataclass, field, replace
-from pathlib import Path
-from typing import Any
+from collections.abc import Collection, Iterable
+from contextlib import suppress
+from typing import Any, NamedTuple
 
 import xxhash
 
-MAX_VALUES = 50_000
-"""How many values of a table are read. Further rows are only counted."""
-_MAX_LENGTH = 256
-CUT_VALUE = f"case when length({{0}}) > {_MAX_LENGTH} then substr({{0}}, 1, {_MAX_LENGTH}) else {{0}} end"
-"""The expression for as much of a value as is compared."""
-_LOCK_SECONDS = 1.0
+_MAX_VALUES = 50_000
+_MAX_BYTES = 1024 * 1024
+"""The limits for the rows that are read from a database, because each snapshot reads them."""
+_OUTLINE_ROWS = 1000
 
-Row = list[Any]
-"""The values of a row, with its key first. A blob is a list with its hexadecimal digits, so that a row is JSON."""
+Values = tuple[Any, ...]
+Row = dict[str, Any]
 
 
-@dataclass(frozen=True, kw_only=True)
-class Table:
-    """The first rows of a table.
+class Table(NamedTuple):
+    """A table at one moment.
 
     Attributes:
         schema: The statements that create it, its indexes and its triggers.
         keys: The columns of its primary key, or `rowid`.
         columns: The other columns.
-        count: The number of all its rows.
-        committed: For each key of `index_rows` that an open transaction has changed, the row before that, if any.
+        length: The number of its rows, which may stop at a limit.
+        outline: A digest of that number and of its first rows. Of a text or a blob, only the length counts.
+        rows: The values of `columns` by those of `keys`, or None if the table is too large.
     """
 
-    name: str
     schema: list[str]
     keys: list[str]
     columns: list[str]
-    count: int
-    rows: list[Row]
-    committed: dict[str, Row | None] = field(default_factory=dict)
+    length: int
+    outline: str
+    rows: dict[Values, Values] | None
 
-    def index_rows(self) -> dict[str, Row]:
-        """Return the rows by a digest of their key and of the table's name."""
-        return {digest_key(self.name, row[: len(self.keys)]): row for row in self.rows}
-
-    def cut_values(self) -> Table:
-        """Return the table as `read_table` reads it without `is_whole`."""
-        size = len(self.keys)
-        return replace(self, rows=[[*row[:size], *map(_cut_value, row[size:])] for row in self.rows])
-
-    def fits(self, row: Row) -> bool:
-        """Return whether a row has as many values as those of this table."""
-        return len(row) == len(self.keys) + len(self.columns)
-
-    def digest_values(self, key: str, row: Row) -> dict[str, Any]:
-        """Return the values of an item of `index_rows` by a digest of their place and contents."""
-        pairs = zip(self.columns, row[len(self.keys) :], strict=True)
-        return {_digest(key, column, value): value for column, value in pairs}
+    def get_row(self, key: Values) -> Row | None:
+        """Return the values of a row by their columns."""
+        values = (self.rows or {}).get(key)
+        return None if values is None else dict(zip(self.columns, values, strict=True))
 
 
-def _cut_value(value: Any) -> Any:
-    if isinstance(value, list):
-        return [value[0][: 2 * _MAX_LENGTH]]
-    return value[:_MAX_LENGTH] if isinstance(value, str) else value
+MISSING = Table([], [], [], 0, "", {})
 
 
-def digest_key(name: str, key: Row) -> str:
-    """Return the key of a row in `Table.index_rows`."""
-    return _digest(name, key)
+class RowChange(NamedTuple):
+    """How a row has changed. `old` is None for an insertion and `new` for a deletion. An update has what differs.
+
+    `digest` identifies the whole old row.
+    """
+
+    key: Values
+    old: Row | None
+    new: Row | None
+    digest: str = ""
+
+    def is_in(self, table: Table) -> bool:
+        """Return whether a table has the result of this change."""
+        row = table.get_row(self.key)
+        return row is self.new if row is None or self.new is None else self.new.items() <= row.items()
 
 
-def digest_row(name: str, row: Row) -> str:
-    """Return a digest of a whole row. A trigger may see a whole number in a column of reals as an integer."""
-    return _digest(name, [int(value) if type(value) is float and value.is_integer() else value for value in row])
+def list_changes(before: Table, after: Table) -> list[RowChange]:
+    """Return the changes that turn one version of a table into another."""
+    earlier, later = before.rows or {}, after.rows or {}
+    changes = [RowChange(key, {}, None, _digest(values)) for key, values in earlier.items() if key not in later]
+    for key in (key for key, values in later.items() if values != earlier.get(key)):
+        old, new = before.get_row(key), after.get_row(key) or {}
+        if old is None:
+            changes.append(RowChange(key, None, new))
+        elif new := {column: value for column, value in new.items() if value != old.get(column)}:
+            changes.append(RowChange(key, {column: old.get(column) for column in new}, new, _digest(earlier[key])))
+    return changes
 
 
-def encode_row(values: Iterable[Any]) -> Row:
-    """Return the values from a query as a `Row`."""
-    return [[value.hex()] if type(value) is bytes else value for value in values]
+def find_last_number(table: Table) -> int:
+    """Return the highest key of a table whose rows are numbered."""
+    return max((key[0] for key in table.rows or () if len(key) == 1 and type(key[0]) is int), default=0)
 
 
-def _digest(*parts: object) -> str:
-    return xxhash.xxh3_64_hexdigest(ascii(parts).encode())
+def follow_moved_rows(changes: list[RowChange], table: Table, last_number: int) -> list[RowChange]:
+    """Return the changes with the present keys, because `replace` gives a row a number above `last_number`."""
+    rows = table.rows or {}
+    if table.keys != ["rowid"] and "unique" not in "".join(table.schema).lower():  # Only its key identifies a row.
+        return changes
+    moved = {_digest(row): key for key, row in rows.items() if type(key[0]) is int and key[0] > last_number}
+    return [c._replace(key=moved.get(c.digest, c.key)) if c.new and c.key not in rows else c for c in changes]
 
 
-@contextmanager
-def open_database(path: str) -> Iterator[Any]:
-    """Yield a cursor. It belongs to the script's connection if that has a transaction, which no other one can see."""
-    sqlite = sys.modules["sqlite3"]
-    classes = [sqlite.Connection]
-    for cls in classes:
-        classes += cls.__subclasses__()
-    for connection in gc.get_referrers(*classes):
-        with suppress(sqlite.Error):  # It is closed, or belongs to another thread.
-            if issubclass(type(connection), sqlite.Connection) and connection.in_transaction:
-                cursor = sqlite.Cursor(connection)
-                cursor.row_factory = None
-                (file,) = cursor.execute("select cast(file as blob) from pragma_database_list").fetchall()[0]
-                if os.path.realpath(os.fsdecode(file)) == path:
-                    break
-    else:
-        with open_committed(path) as own:
-            yield own
-        return
-    text_factory, connection.text_factory = connection.text_factory, str
-    try:
-        with closing(cursor):
-            yield cursor
-    finally:
-        connection.text_factory = text_factory
+def select_undone(changes: list[RowChange], table: Table, *, may_insert: bool, is_private: bool) -> list[RowChange]:
+    """Return the changes whose old values a table has again, with the values that the rows must still have as `old`.
+
+    Args:
+        changes: What training has changed. Of several for one row, the last that applies is taken.
+        table: The present version.
+        may_insert: Whether the job itself may have removed the rows that are missing.
+        is_private: Whether nobody else writes the table, so that one old value shows that the whole row was reset.
+    """
+    found: dict[Values, RowChange] = {}
+    displaced: dict[Values, RowChange] = {}
+    for change in changes:
+        key, old, new, digest = change
+        row = table.get_row(key)
+        if old is None and may_insert and row != new:
+            if row is None:
+                found[key] = change
+            elif table.keys == ["rowid"]:  # Another row may have got the number that a removal has freed.
+                displaced[key] = change._replace(key=(None,))
+        elif old is not None and row is not None:
+            reset = [column for column, value in old.items() if row.get(column) == value]
+            if new is None and digest == _digest(tuple(row.values())):
+                found[key] = RowChange(key, row, None)
+            elif new is not None and reset:
+                columns = new if is_private else reset
+                found[key] = RowChange(key, {c: row.get(c) for c in columns}, {c: new[c] for c in columns})
+    is_missing_rows = any(change.old is None for change in found.values())
+    return [*found.values(), *(each for key, each in displaced.items() if is_missing_rows and key not in found)]
 
 
-@contextmanager
-def open_committed(path: str) -> Iterator[Any]:
-    """Yield a cursor of a new connection, and commit its changes."""
-    # `connect` would count as an access of the script. The mode lets SQLite undo the transaction of a killed rank.
-    connection = sys.modules["sqlite3"].Connection(f"{Path(path).as_uri()}?mode=rw", timeout=_LOCK_SECONDS, uri=True)
-    with closing(connection), connection:
-        yield connection.cursor()
+def apply_changes(cursor: Any, name: str, keys: list[str], changes: Iterable[RowChange]) -> None:
+    """Make each change whose row still has its `old` values. Another program may be writing too."""
+    for key, old, new, _ in changes:
+        known = dict(zip(keys, key, strict=True)) | ((new if old is None else old) or {})
+        where = " and ".join(f"{_quote(column)} is ?" for column in known)
+        if old is None:
+            columns, marks = ", ".join(map(_quote, known)), ", ".join("?" * len(known))
+            cursor.execute(f"insert or ignore into {_quote(name)} ({columns}) values ({marks})", [*known.values()])
+        elif new is None:
+            cursor.execute(f"delete from {_quote(name)} where {where}", [*known.values()])
+        else:
+            update = f"update or ignore {_quote(name)} set {', '.join(f'{_quote(column)} = ?' for column in new)}"
+            cursor.execute(f"{update} where {where}", [*new.values(), *known.values()])
 
 
-@contextmanager
-def change_atomically(database: Any) -> Iterator[None]:
-    """Undo the block if it raises. A write in it fails if another connection has changed what it has read."""
-    database.execute("savepoint disttrain")
-    try:
-        yield
-    except BaseException:
-        database.execute("rollback to disttrain")
-        raise
-    finally:
-        database.execute("release disttrain")
+def read_tables(cursor: Any, names: Collection[str] | None = None, counted: Collection[str] = ()) -> dict[str, Table]:
+    """Read some tables or all, in the order of their creation. The smallest have their rows.
 
-
-def is_being_written(database: Any) -> bool:
-    """Return whether another connection holds the lock for writing, given a cursor of `open_committed`."""
-    database.execute("pragma busy_timeout = 0")
-    try:
-        database.execute("begin immediate")
-        database.execute("rollback")
-    except sys.modules["sqlite3"].OperationalError:
-        return True
-    finally:
-        database.execute(f"pragma busy_timeout = {_LOCK_SECONDS * 1000:.0f}")
-    return False
-
-
-def count_rows(database: Any, limit: int = -1) -> dict[str, int]:
-    """Return the length of each table, or `limit` for a longer one."""
+    Only the tables in `counted` get their exact length at any size.
+    """
     query = "select name from sqlite_master where type = 'table' and rootpage and name not glob 'sqlite_*'"
-    names = [name for (name,) in database.execute(query).fetchall()]
-    count = "select count(*) from (select 1 from {} limit ?)"
-    return {name: database.execute(count.format(quote(name)), (limit,)).fetchone()[0] for name in names}
-
-
-def list_columns(database: Any, name: str) -> tuple[list[str], list[str]]:
-    """Return the `keys` and the `columns` of a `Table`."""
-    columns = database.execute("select name, pk from pragma_table_info(?)", (name,)).fetchall()
-    keys = [column for column, is_key in columns if is_key] or ["rowid"]
-    return keys, [column for column, is_key in columns if not is_key]
-
-
-def measure_table(database: Any, name: str, count: int, max_values: int) -> int | None:
-    """Return about how many bytes a table with `count` rows has, or None if it has more than `max_values` values."""
-    keys, others = list_columns(database, name)
-    if count * len(keys + others) > max_values:
-        return None
-    lengths = ", ".join(f"total(length({quote(column)}))" for column in keys + others)
-    return int(sum(database.execute(f"select {lengths} from {quote(name)}").fetchone()))
-
-
-def read_table(database: Any, name: str, count: int, *, is_whole: bool = False) -> Table:
-    """Read the first `MAX_VALUES` values of a table with `count` rows. Long ones are cut unless `is_whole`."""
-    keys, others = list_columns(database, name)
-    limit = MAX_VALUES // len(keys + others)
-    # An expression also keeps the script's converters from applying.
-    values = [f"+{column}" for column in map(quote, keys)]
-    value = "+{0}" if is_whole else CUT_VALUE
-    values += [value.format(quote(column)) for column in others]
-    query = f"select {', '.join(values)} from {quote(name)}"
-    if count > limit:  # A later reading must get the same rows.
-        query += f" order by {', '.join(map(quote, keys))} limit {limit}"
-    rows = list(map(encode_row, database.execute(query)))
-    schema = database.execute("select sql from sqlite_master where tbl_name = ? and sql not null", (name,)).fetchall()
-    return Table(name=name, schema=[sql for (sql,) in schema], keys=keys, columns=others, count=count, rows=rows)
-
-
-def read_tables(database: Any, counts: Mapping[str, int], *, is_whole: bool = False) -> dict[str, Table]:
-    """Read the tables in a result of `count_rows`, except for those that need a function of the script."""
     found = {}
-    for name, count in counts.items():
-        with suppress(sys.modules["sqlite3"].OperationalError):
-            found[name] = read_table(database, name, count, is_whole=is_whole)
+    for name in [name for (name,) in cursor.execute(query).fetchall() if names is None or name in names]:
+        try:
+            found[name] = _read_outline(cursor, name, is_counted=name in counted)
+        except sys.modules["sqlite3"].OperationalError as error:
+            if "no such" not in str(error):  # It needs a function or a collation of the script.
+                raise
+    values, size = _MAX_VALUES, _MAX_BYTES
+    for name, table in sorted(found.items(), key=lambda item: item[1].length):
+        columns, split = [*map(_quote, table.keys + table.columns)], len(table.keys)
+        if table.length * len(columns) > values:
+            continue
+        lengths = ", ".join(f"total(length({column}))" for column in columns)
+        if (own_size := sum(cursor.execute(f"select {lengths} from {_quote(name)}").fetchall()[0])) <= size:
+            with suppress(sys.modules["sqlite3"].OperationalError):  # A text may be no valid UTF-8.
+                # An expression keeps the script's converters from applying.
+                rows = cursor.execute(f"select +{', +'.join(columns)} from {_quote(name)}").fetchall()
+                found[name] = table._replace(rows={row[:split]: row[split:] for row in rows})
+                values, size = values - table.length * len(columns), size - own_size
     return found
 
 
-def write_rows(database: Any, wanted: Table, present: Table | None, keys: Collection[str]) -> None:
-    """Give the rows with some keys of `index_rows` the values that they have in `wanted`, or delete them."""
-    for statement in wanted.schema if present is None else ():
-        database.execute(statement)
-    size, name, columns = len(wanted.keys), quote(wanted.name), [*map(quote, wanted.keys + wanted.columns)]
-    where = " and ".join(f"{key} is ?" for key in columns[:size])
-    update = f"update {name} set {', '.join(f'{column} = ?' for column in columns)} where {where}"
-    insert = f"insert or replace into {name} ({', '.join(columns)}) values ({', '.join('?' * len(columns))})"
-    old, new = present.index_rows() if present else {}, wanted.index_rows()
-    for key in (old.keys() & keys) - new.keys():
-        database.execute(f"delete from {name} where {where}", _decode(old[key][:size]))
-    for key, row in new.items():
-        # An update, unlike a replacement, leaves the rows that refer to this one alone.
-        if key in keys and row != old.get(key) and not database.execute(update, _decode(row + row[:size])).rowcount:
-            database.execute(insert, _decode(row))
+def _read_outline(cursor: Any, name: str, *, is_counted: bool) -> Table:
+    info = cursor.execute("select name, pk from pragma_table_info(?)", (name,)).fetchall()
+    keys = [column for column, is_key in info if is_key] or ["rowid"]
+    others = [column for column, is_key in info if not is_key]
+    count = f"select count(*) from (select 1 from {_quote(name)} limit {-1 if is_counted else _MAX_VALUES + 1})"
+    length = cursor.execute(count).fetchall()[0][0]
+    value = "case when typeof({0}) in ('text', 'blob') then length({0}) else {0} end"
+    values, order = ", ".join(value.format(_quote(column)) for column, _ in info), ", ".join(map(_quote, keys))
+    first = cursor.execute(f"select {values} from {_quote(name)} order by {order} limit {_OUTLINE_ROWS}").fetchall()
+    schema = cursor.execute("select sql from sqlite_master where tbl_name = ? and sql not null", (name,)).fetchall()
+    return Table([sql for (sql,) in schema], keys, others, length, _digest((min(length, _MAX_VALUES), first)), None)
 
 
-def _decode(row: Row) -> list[Any]:
-    return [bytes.fromhex(value[0]) if isinstance(value, list) else value for value in row]
+def _digest(values: Values) -> str:
+    return xxhash.xxh3_64_hexdigest(ascii(values).encode())
 
 
-def quote(name: str) -> str:
-    """Return a name as an identifier of SQL."""
+def _quote(name: str) -> str:
     return '"' + name.replace('"', '""') + '"'
