@@ -79,6 +79,7 @@ class _MutationLoop:
         """Return the lines and the CPU seconds of each test."""
         paths = [str(mutant.path) for mutant in self._mutants]
         measurement = coverage.Coverage(data_file=None, config_file=False, include=paths)
+        measurement.set_option("run:core", "ctrace")  # The default core reports a line only for its first test.
         seconds = {}
         with measurement.collect():
             for item in items:
