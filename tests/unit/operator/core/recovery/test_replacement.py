@@ -160,6 +160,12 @@ def test_only_copy_is_stored_before_pod_is_recreated(state: TransferState) -> No
     assert (job.status.replacing, job.status.snapshot_use, job.status.replacement) == (*expected, None)
 
 
+def test_only_copy_is_kept_if_storing_it_never_ends() -> None:
+    job = ReplacingJob(BOTH, workers=1, claim=VOLUME)
+    job.plan(2700, old(0, transfer=result(0, TransferState.RUNNING)), **FULL)
+    assert job.status.last_recovery.obstacle and not job.status.replacing
+
+
 @pytest.mark.parametrize("was_kept", [False, True])
 def test_only_copy_is_kept_once(was_kept: bool) -> None:
     job = ReplacingJob(BOTH)
