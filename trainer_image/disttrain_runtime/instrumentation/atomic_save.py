@@ -25,7 +25,7 @@ from disttrain_runtime.instrumentation import records
 from disttrain_runtime.instrumentation.files.replacement import can_replace, copy_permissions
 from disttrain_runtime.rank.features import guarded, switch_off
 from disttrain_runtime.rank.import_hooks import when_imported
-from disttrain_runtime.system.patching import Feature, Handler, Patch, Scope
+from disttrain_runtime.system.patching import Feature, Handler, Patch, Scope, replace_copies
 
 _TEMPORARY_NAME = re.compile(r"\.disttrain-(?P<job>\w*)-(?P<incarnation>\d+)-[0-9a-f]{32}\.tmp")
 """It shares nothing with the target's name, so that the patterns with which a script finds its files do not match."""
@@ -85,7 +85,7 @@ def install() -> None:
         _note_script_save(file)
         return result
 
-    _SAVE.install(save).replace_copies()  # `torch.serialization` has one, and so do the libraries of a forked rank.
+    replace_copies(_SAVE.install(save))  # `torch.serialization` has one, and so do the libraries of a forked rank.
     for name in ("safetensors.torch", "safetensors.numpy"):
         when_imported(name, lambda module: _SERIALIZE.install(serialize, owner=module))
 

@@ -27,7 +27,17 @@ from typing import Any
 
 from disttrain_contract.features import DISABLE_VARIABLE, Feature, Switch, parse_disabled
 
-__all__ = ["DISABLED", "Feature", "Handler", "Patch", "Replacement", "Scope", "expand_target", "override_value"]
+__all__ = [
+    "DISABLED",
+    "Feature",
+    "Handler",
+    "Patch",
+    "Replacement",
+    "Scope",
+    "expand_target",
+    "override_value",
+    "replace_copies",
+]
 
 Handler = Callable[..., Any]
 """Gets the original function, and then the arguments of the call."""
@@ -189,21 +199,6 @@ class Replacement:
             self._is_active = True
             _stacks.setdefault((id(self.owner), self.name), []).append(self)
 
-    def replace_copies(self, is_copy: Callable[[str, object], bool] | None = None) -> None:
-        """Also replace the function in each module that has it under the same name, as after `from torch import save`.
-
-        Args:
-            is_copy: Gets the name of a module and its value. By default, a copy is the original itself.
-        """
-        if not self._is_active:
-            return
-        for name, module in list(sys.modules.items()):
-            # pickle looks for the originals of `os` in `posix`.
-            if type(module) is ModuleType and name != "posix" and (value := vars(module).get(self.name)) is not None:
-                is_found = value is self.original if is_copy is None else is_copy(name, value)
-                if is_found:
-                    vars(module)[self.name] = self._value
-
     def undo(self) -> None:
         """Stop calling the handler, and put the original back. A value that other code has set since then stays."""
         with _lock:
@@ -275,6 +270,24 @@ class _OriginalLike:
 class _OriginalLikeMethod(_OriginalLike):
     def __get__(self, instance: object, _: object = None) -> Any:
         return self if instance is None else MethodType(self, instance)
+
+
+def replace_copies(*replacements: Replacement, is_copy: Callable[[str, object], bool] | None = None) -> None:
+    """Also replace functions in each module that has them under the same name, as after `from torch import save`.
+
+    Args:
+        replacements: Patches of different names. Pass them together, because each call visits thousands of modules.
+        is_copy: Gets the name of a module and its value. By default, a copy is the original itself.
+    """
+    active = {each.name: each for each in replacements if each._is_active}
+    for module_name, module in list(sys.modules.items()):
+        if type(module) is not ModuleType or module_name == "posix":  # pickle looks for the originals of `os` there.
+            continue
+        members = vars(module)
+        for name in active.keys() & members.keys():
+            value = members.get(name)
+            if value is active[name].original if is_copy is None else is_copy(module_name, value):
+                members[name] = active[name]._value
 
 
 def expand_target(target: str) -> list[str]:

@@ -17,7 +17,7 @@ import pytest
 
 from disttrain_contract.features import describe_mistake, parse_disabled
 from disttrain_runtime.system import patching
-from disttrain_runtime.system.patching import Feature, Patch, Scope, expand_target, override_value
+from disttrain_runtime.system.patching import Feature, Patch, Scope, expand_target, override_value, replace_copies
 
 LIBRARY = """
 def greet(name=""): return name
@@ -118,7 +118,7 @@ def test_copies_are_replaced(library: Any, monkeypatch: pytest.MonkeyPatch) -> N
     monkeypatch.setitem(sys.modules, "user", user)
     monkeypatch.setitem(sys.modules, "other", other)
     replacement = declare("library:greet").install()
-    replacement.replace_copies()
+    replace_copies(replacement)
     assert user.greet() == "!" and other.greet is str
     assert pickle.loads(pickle.dumps(user.greet)) is library.greet
     replacement.undo()

@@ -26,7 +26,7 @@ from disttrain_runtime.instrumentation.files.watcher import WATCHER
 from disttrain_runtime.rank import input_files
 from disttrain_runtime.rank.import_hooks import when_imported
 from disttrain_runtime.rank.script_calls import is_script_call
-from disttrain_runtime.system.patching import Feature, Handler, Patch, Scope
+from disttrain_runtime.system.patching import Feature, Handler, Patch, Scope, replace_copies
 
 _IGNORED_PATH = re.compile(
     rf"^/(dev/(?!shm/)|proc/|sys/)|/\.disttrain-|/__pycache__|/{paths.CHECKPOINTS}/{paths.CALL_PREFIX}\d+/"
@@ -72,12 +72,11 @@ def _wrap_functions() -> None:
         "open": _open_descriptor, "mkdir": _create_folder, "link": _link, "symlink": _link, "rename": _rename,
         "replace": _rename, "remove": _remove, "unlink": _remove, "rmdir": _remove,
     }  # fmt: skip
-    for name, handler in handlers.items():
-        _CHANGES.install(handler, name=name).replace_copies()
-        if _ACCESSOR is not None:
+    changes = [_CHANGES.install(handler, name=name) for name, handler in handlers.items()]
+    replace_copies(*changes, _TREES.install(_remove_tree, name="rmtree"), _TREES.install(_move, name="move"))
+    if _ACCESSOR is not None:
+        for name, handler in handlers.items():
             _CHANGES.install(_open if name == "open" else handler, owner=_ACCESSOR, name=name)
-    _TREES.install(_remove_tree, name="rmtree").replace_copies()
-    _TREES.install(_move, name="move").replace_copies()
     for module, name in _NATIVE_OPEN.list_functions():
         when_imported(module, partial(_wrap_native_open, os.getpid(), name))
 

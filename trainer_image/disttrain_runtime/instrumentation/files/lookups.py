@@ -25,7 +25,7 @@ from typing import Any, Literal
 from disttrain_contract import env, paths
 from disttrain_runtime.rank.features import is_enabled
 from disttrain_runtime.rank.script_calls import is_script_call
-from disttrain_runtime.system.patching import Feature, Handler, Patch, Scope
+from disttrain_runtime.system.patching import Feature, Handler, Patch, Scope, replace_copies
 from disttrain_runtime.system.user_code import is_user_frame
 
 LOG = f"{paths.TRANSFERS}/lookups.jsonl"
@@ -63,7 +63,7 @@ def install() -> None:
     for owner in filter(None, [os, vars(pathlib).get("_normal_accessor")]):
         for name in filter(lambda name: hasattr(owner, name), handlers):
             _TESTS.install(handlers[name], owner=owner, name=name)
-    _GLOB.install(_match).replace_copies()
+    replace_copies(_GLOB.install(_match))
     _PATH_GLOB.install(_match_below, name="glob")
     _PATH_GLOB.install(_match_anywhere_below, name="rglob")
 

@@ -28,7 +28,7 @@ from disttrain_runtime.instrumentation.files.journal import Save, get_kind, read
 from disttrain_runtime.instrumentation.files.recorder import RECORDER
 from disttrain_runtime.rank.features import guarded
 from disttrain_runtime.rank.import_hooks import when_imported
-from disttrain_runtime.system.patching import Feature, Handler, Patch, Scope
+from disttrain_runtime.system.patching import Feature, Handler, Patch, Scope, replace_copies
 from disttrain_runtime.system.volume_state import run_or_defer
 
 _OTHER_CAUSE = re.compile(
@@ -85,7 +85,7 @@ def install() -> None:
         RECORDER.earlier_steps.update(dict.fromkeys(paths, 0 if save.group == journal.get_group() else save.first.step))
         RECORDER.earlier_step_seconds = save.first.step_seconds or RECORDER.earlier_step_seconds
     RECORDER.on_read = _check_read
-    when_imported("safetensors", lambda module: _SAFE_OPEN.install(_record_read, owner=module).replace_copies())
+    when_imported("safetensors", lambda module: replace_copies(_SAFE_OPEN.install(_record_read, owner=module)))
 
 
 def _check_read(path: str) -> None:

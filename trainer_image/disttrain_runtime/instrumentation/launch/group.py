@@ -21,7 +21,7 @@ from disttrain_contract import env
 from disttrain_runtime.instrumentation.launch import SOCKET_VARIABLE
 from disttrain_runtime.instrumentation.launch.protocol import CONFIRM_SECONDS, GroupEvent, GroupEventKind, send_to_agent
 from disttrain_runtime.rank.features import guarded
-from disttrain_runtime.system.patching import Feature, Handler, Patch, Scope
+from disttrain_runtime.system.patching import Feature, Handler, Patch, Scope, replace_copies
 
 _TRAINER_VARIABLE = "DISTTRAIN_TRAINING_PID"
 """Set by a process that has joined a group or taken a step, so that its descendants know that they are helpers."""
@@ -62,7 +62,7 @@ def watch_groups(dist: ModuleType) -> None:
         return result
 
     replacement = _INIT_GROUP.install(init_process_group, owner=dist)
-    replacement.replace_copies(lambda module, value: module in _IMPORTERS and value is replacement.original)
+    replace_copies(replacement, is_copy=lambda module, value: module in _IMPORTERS and value is replacement.original)
 
 
 def watch_steps(_torch: ModuleType) -> None:

@@ -26,7 +26,7 @@ from disttrain_runtime.rank.runtime import RankRuntime
 from disttrain_runtime.recovery.snapshots.pod import get_pod_memory
 from disttrain_runtime.recovery.tracking.watchers import view_samples
 from disttrain_runtime.serialization.digests import compute_checksums
-from disttrain_runtime.system.patching import Feature, Handler, Patch, Scope
+from disttrain_runtime.system.patching import Feature, Handler, Patch, Scope, replace_copies
 from disttrain_runtime.system.versions import describe_old_torch
 from disttrain_runtime.torch_compat.ddp import watch_initial_broadcasts
 
@@ -83,7 +83,7 @@ def install() -> None:
     def is_imported_by_script(module: str, value: Any) -> bool:
         return not module.startswith("torch.") and inspect.unwrap(value) is unwrapped
 
-    _INIT_GROUP.install(init_process_group).replace_copies(is_imported_by_script)
+    replace_copies(_INIT_GROUP.install(init_process_group), is_copy=is_imported_by_script)
 
 
 def _find_repeatable_options(arguments: Mapping[str, Any], environment: Mapping[str, str]) -> dict[str, Any] | None:
