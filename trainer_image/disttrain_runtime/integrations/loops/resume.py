@@ -253,7 +253,11 @@ class Resume:
             self._session.checks.add_unchecked(f"the state at the start of the iteration in line {current.loop.line}")
         self._preview(start.counters or b"")
         change = ClockChange(start.clock, self._state.clock)
-        write_frame(current.loop.frame, {name: change.convert(name, value) for name, value in start.numbers.items()})
+        frame, numbers = current.loop.frame, start.numbers
+        if not self._entry.is_same_run(self.position.entry):  # This run has its own rank, size and settings.
+            assigned = {name for each in self._nest.loops if each.loop.frame is frame for name in each.loop.assigned}
+            numbers = {name: value for name, value in numbers.items() if name in assigned}
+        write_frame(frame, {name: change.convert(name, value) for name, value in numbers.items()})
         restore_rng(start.rng)
 
     def _seek(self, items: Cursor, position: CursorPosition, start: IterationStart | None = None) -> Any:
