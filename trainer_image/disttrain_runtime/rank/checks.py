@@ -7,7 +7,7 @@ training. The operator derives the RecoveryExact condition from that report. The
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 
 from disttrain_contract.compat import StrEnum
@@ -16,6 +16,8 @@ from disttrain_contract.messages import REGISTER_STATE_FIX, RecoveryReport
 from disttrain_runtime.distributed.group import Group
 from disttrain_runtime.errors import InexactRecoveryError
 from disttrain_runtime.rank.reporting import Reporter
+
+_OLD_SHARES = "each rank's share of the data, which training has computed for another number of ranks"
 
 
 class Check(StrEnum):
@@ -65,6 +67,7 @@ class _RankOutcomes:
     rounding: float
     difference: _DifferentStep | None
     doubt: _DifferentStep | None
+    copied_data: str
 
 
 class RecoveryChecks:
@@ -76,6 +79,9 @@ class RecoveryChecks:
         incomplete: The descriptions of the losses of the kind `INCOMPLETE`.
         was_incomplete: Whether the ranks that saved the restored state knew that a recovery would lose some of it.
         explains_differences: Whether a change is known with which the repeated steps may differ by any amount.
+        named_loss: Describes an object that differs after the load, and that may be state or a cache.
+        digest_copied_data: Returns a digest of the datasets and samplers that the rank reads, and that it has from a
+            rank in a group of another size. It is empty if there are none.
         has_timer: Whether the restored state has a reading of a clock that training renews.
         has_stream_without_state: Whether the data position could only be reached by reading a stream again.
     """
@@ -90,7 +96,8 @@ class RecoveryChecks:
         self.is_pending = self.is_comparing = self.has_stream_without_state = False
         self.incomplete: list[str] = []
         self.explains_differences = self.was_incomplete = self.has_timer = False
-        self._noise = ""
+        self._noise = self.named_loss = ""
+        self.digest_copied_data: Callable[[], str] = str
         self._checked: set[str] = set()
         self._not_restored: dict[str, Deviation] = {}
         self._unchecked: list[str] = []
@@ -202,15 +209,19 @@ class RecoveryChecks:
             rounding=self._rounding,
             difference=_locate_difference(self._difference, group.rank),
             doubt=_locate_difference(self._doubt, group.rank),
+            copied_data=self.digest_copied_data() if self.is_pending else "",
         )
         ranks = group.all_gather(own)
+        # Copies that differ between the ranks are the shares of the old group, so samples would be left out or doubled.
+        if len({rank.copied_data for rank in ranks} - {""}) > 1:
+            self.add_not_restored(_OLD_SHARES, Check.DATA_POSITION)
         difference = self._noise or _describe_first(rank.difference for rank in ranks)
         # A rank has nothing to compare if its pod is new, or if its pipeline stage has no loss.
         count = min((rank.repeated_steps for rank in ranks if rank.repeated_steps), default=0)
         report = RecoveryReport(
             step=self._step,
             checked=tuple(check.value for check in Check if all(check.value in rank.checked for rank in ranks)),
-            not_restored=_merge(rank.not_restored for rank in ranks),
+            not_restored=_merge([*(rank.not_restored for rank in ranks), list(self._not_restored)]),
             unchecked=_merge(rank.unchecked for rank in ranks),
             repeated_steps=count if count >= MIN_EQUAL_STEPS else 0,
             is_comparing=any(rank.is_comparing for rank in ranks),

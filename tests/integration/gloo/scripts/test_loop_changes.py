@@ -114,3 +114,64 @@ def test_loop_without_epochs_keeps_its_step(tmp_path):
     assert len({*re.findall(r"computing \d+ with (\S+)", job.log)}) == 20, "each rank draws its own numbers"
     assert job.restores == ["volume 6", "memory 10"]
     assert_epoch_restarted(job, "the number of ranks has changed")
+
+
+WITH_SUBSET = """
+import torch
+from torch.utils.data import DataLoader, Subset
+
+torch.distributed.init_process_group("gloo")
+rank, size = torch.distributed.get_rank(), torch.distributed.get_world_size()
+model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(1, 1))
+optimizer = torch.optim.SGD(model.parameters(), 0.1)
+pool, chosen = torch.rand(12, 1), None
+for epoch in range(3):
+    if epoch == 0:
+        chosen = Subset(pool, INDICES)
+    for batch in DataLoader(chosen):
+        assert epoch < 2 or size == 2
+        optimizer.zero_grad()
+        model(batch).sum().backward()
+        optimizer.step()
+torch.distributed.barrier()
+torch.distributed.destroy_process_group()
+"""
+
+
+@pytest.mark.parametrize("is_share", [True, False])
+def test_resize_does_not_train_on_the_shares_of_the_old_group(tmp_path, is_share):
+    indices = "range(rank, 12, size)" if is_share else "range(4)"
+    edits = {SCRIPT.read_text(): WITH_SUBSET.replace("INDICES", indices)}
+    assert not submit(tmp_path, edits, ranks=3, checkpoint=save_every(6)).start()
+    job = submit(tmp_path, edits, checkpoint=CheckpointConfig(every_steps=1000))
+    assert job.start(allows_batch_change=True) != is_share
+    assert any("each rank's share of the data" in each.message for each in job.reports.of(Failure)) == is_share
+
+
+WITH_OBJECTS = """
+import hashlib, PIL.Image, tokenizers, torch
+from planned_faults import reach
+
+torch.distributed.init_process_group("gloo")
+torch.manual_seed(0)
+model = torch.nn.Linear(1, 1)
+optimizer = torch.optim.SGD(model.parameters(), 0.01)
+image, tokenizer = PIL.Image.new("L", (16, 1)), tokenizers.Tokenizer(tokenizers.models.BPE())
+for step in range(1, 13):
+    reach(step)
+    image.putpixel((step, 0), 1)
+    tokenizer.add_tokens([f"word{step}"])
+    model.key = hashlib.md5(bytes(step))  # Nothing can carry this, and it may be a cache.
+    optimizer.zero_grad()
+    (model(torch.ones(1)) - sum(image.tobytes()) - tokenizer.get_vocab_size()).square().backward()
+    optimizer.step()
+print("seen", sum(image.tobytes()), tokenizer.get_vocab_size())
+torch.distributed.destroy_process_group()
+"""
+
+
+def test_exact_job_continues_with_native_objects_and_a_possible_cache(tmp_path):
+    settings = {"ranks": 1, "env": {"FAULTS": "0@12"}, "snapshot_every_steps": 3, "require_exact": True}
+    job = submit(tmp_path, {SCRIPT.read_text(): WITH_OBJECTS}, **settings).run(failures=1)
+    assert "seen 12 12" in job.log and job.restores == ["memory 9"]
+    assert [each.partition(" would")[0] for each in job.not_recoverable] == ["the changes to model.key"]

@@ -24,6 +24,7 @@ import socket
 import sqlite3
 import struct
 import sys
+import tempfile
 import threading
 import time
 import types
@@ -41,7 +42,7 @@ from torch.utils.data import DataLoader, Dataset, Subset, TensorDataset
 from disttrain_contract import env
 from disttrain_runtime.rank.checks import Deviation
 from disttrain_runtime.recovery.state.exempt import is_exempt
-from disttrain_runtime.recovery.tracking import adapters
+from disttrain_runtime.recovery.tracking import adapters, plain
 from disttrain_runtime.recovery.tracking.carried import Export
 from support.harness.tracked_state import Process
 
@@ -61,6 +62,9 @@ class Native(ctypes.Structure):
     """No carrier can have a structure with an address."""
 
     _fields_ = (("count", ctypes.c_double), ("address", ctypes.c_void_p))
+
+
+Word = ctypes.c_char * 1
 
 
 class Slots:
@@ -132,7 +136,7 @@ KINDS = {
         lambda v: v.data.tolist(),
     ),
     "array of objects": (*change(lambda: np.array([None]), put), list),
-    "record array": (*change(lambda: np.zeros(1, "i4,i4"), put), lambda v: v.tolist()),
+    "record array": (*change(lambda: np.zeros(1, np.dtype("i1,(2,)f4", align=True)), put), repr),
     "image": (
         *change(lambda: load("PIL.Image.new")("L", (1, 1)), lambda v, n: v.putpixel((0, 0), n)),
         lambda v: v.tobytes(),
@@ -157,6 +161,7 @@ KINDS = {
     "bytearray": (*change(lambda: bytearray(1), put), list),
     "array": (*change(lambda: array.array("i", [0]), put), list),
     "memoryview": (*change(lambda: memoryview(bytearray(1)), put), list),
+    "new image": (*assign(lambda x: load("PIL.Image.new")("L", (300, 300), int(x))), lambda v: v.tobytes()),
     "hash": (*change(hashlib.sha256, lambda v, n: v.update(bytes(n))), lambda v: v.hexdigest()),
     "ContextVar": (*change(lambda: contextvars.ContextVar("rate"), lambda v, n: v.set(n)), lambda v: v.get(None)),
     "count": (*change(itertools.count, lambda v, _: next(v)), repr),
@@ -164,6 +169,11 @@ KINDS = {
     "StringIO": (*change(io.StringIO, lambda v, n: v.write(str(n))), lambda v: v.getvalue()),
     "Random": (*change(lambda: random.Random(0), lambda v, _: v.random()), lambda v: v.getstate()),
 }
+
+NOT_CARRIED = {
+    "regular expression", "function", "partial", "attribute of a dict", "structure with an address",
+    "structure in a long list", "WeakKeyDictionary", "SimpleQueue", "ConfigParser", "hash", "generator",
+}  # fmt: skip
 
 
 def train(create, advance, steps=3):
@@ -192,11 +202,16 @@ def test_change_is_restored_or_named(kind):
     new, losses, doubts = recover(create, old)
     expected = observe(old.owner.value)
     assert expected != observe(create())
-    if observe(new.owner.value) == expected:
-        assert (named, losses, doubts) == ({}, {}, [])
-    else:
+    if kind in NOT_CARRIED:
         assert named
         assert losses or doubts
+        return
+    assert (observe(new.owner.value), named, losses, doubts) == (expected, {}, {}, [])
+    for process in (old, new):
+        advance(process.owner, 4)
+    assert new.state.find_problems(4) | new.state.find_problems(5) == {}
+    last, *problems = recover(create, new)
+    assert (observe(last.owner.value), *problems) == (observe(old.owner.value), {}, [])
 
 
 def create_logger():
@@ -283,10 +298,65 @@ NAMED = {"the changes to owner.value": Deviation.UNCERTAIN}
 DOUBTS = ["the changes to owner.value, which may have been lost"]
 
 
-def test_change_is_named_from_the_second_review_and_leaves_the_state_complete():
-    assert [train(*change(Native, count), steps)[1] for steps in (1, 2)] == [{}, NAMED]
-    old, _ = train(*change(Native, count), 1)
-    assert recover(Native, old, lambda owner: count(owner.value, 1))[1:] == ({}, DOUBTS)
+def test_change_inside_a_library_is_named_from_the_second_review_and_leaves_the_state_complete():
+    create, advance = change(lambda: create_library_object(memory=Native()), lambda v, n: count(v.memory, n))
+    name = "the changes to owner.value.memory"
+    assert [train(create, advance, steps)[1] for steps in (1, 3)] == [{}, {name: Deviation.UNCERTAIN}]
+    assert recover(create, train(create, advance)[0])[1:] == ({}, [f"{name}, which may have been lost"])
+
+
+@pytest.mark.parametrize("create", [hashlib.sha256, lambda: None], ids=["set-up", "training"])
+def test_object_that_the_script_keeps_changing_makes_the_state_incomplete(create):
+    def advance(owner, step):
+        owner.value = owner.value or hashlib.sha256()
+        owner.value.update(bytes(step))
+
+    old, named = train(create, advance)
+    lost = {"the changes to owner.value": Deviation.INCOMPLETE}
+    assert (named, *recover(create, old)[1:]) == (lost, lost, [])
+
+
+def test_object_that_each_step_replaces_leaves_the_state_complete():
+    create, advance = assign(lambda x: hashlib.sha256(bytes(int(x))))
+    old, named = train(create, advance)
+    assert (named, *recover(create, old)[1:]) == (NAMED, {}, DOUBTS)
+
+
+@pytest.mark.parametrize("folder", ["/dev/shm", None])
+@pytest.mark.parametrize("wrap", [lambda memory: memory, memoryview])
+def test_mapped_file_is_left_alone(folder, wrap):
+    with tempfile.TemporaryFile(dir=folder) as file:
+        file.truncate(1)
+        create, advance = change(lambda: wrap(mmap.mmap(file.fileno(), 1)), put)
+        old, named = train(create, advance)
+        saved = old.save()
+        put(old.owner.value, 9)
+        new, *problems = recover(create, Mock(save=lambda: saved))
+    assert (new.owner.value[0], named, *problems) == (9, {}, {}, [])
+
+
+@pytest.mark.parametrize(
+    "create", [lambda: create_library_object(v=mmap.mmap(-1, 1)), lambda: types.SimpleNamespace(v=Word())]
+)
+def test_buffer_of_a_library_or_of_characters_is_not_stored(create):
+    old, named = train(*change(create, lambda value, n: put(value.v, n)))
+    assert named and not old.save().bodies
+
+
+def test_body_that_the_new_object_refuses_makes_the_state_incomplete():
+    old, _ = train(*change(lambda: mmap.mmap(-1, 1), put))
+    assert list(recover(lambda: mmap.mmap(-1, 2), old)[1].values()) == [Deviation.INCOMPLETE]
+
+
+@pytest.mark.parametrize("is_built_again", [False, True])
+def test_large_new_dataset_is_named_unless_it_is_built_again(monkeypatch, is_built_again):
+    def advance(owner, step):
+        owner.value = TensorDataset(torch.full((100**step,), step))
+
+    monkeypatch.setattr(plain, "MAX_DATA_BYTES", 1000)
+    old, named = train(lambda: None, advance, 2)
+    _, *problems = recover(lambda: None, old, lambda owner: is_built_again and advance(owner, 2))
+    assert (named, *problems) == ({}, {}, [] if is_built_again else DOUBTS)
 
 
 def test_change_that_the_framework_restores_is_no_doubt():
@@ -310,18 +380,17 @@ def test_late_first_value_is_not_named_until_it_changes(first_step, expected):
     assert (named, *recover(lambda: None, old)[1:]) == (expected, {}, DOUBTS)
 
 
-@pytest.mark.parametrize(
-    ("secret", "value", "doubts"), [("same", "c", []), ("same", "x", DOUBTS), ("other", "c", DOUBTS)]
-)
-def test_later_job_cannot_compare_strings(monkeypatch, secret, value, doubts):
+@pytest.mark.parametrize(("secret", "value", "num_doubts"), [("same", "c", 0), ("same", "x", 1), ("other", "c", 1)])
+def test_later_job_cannot_compare_strings(monkeypatch, secret, value, num_doubts):
     def create(initial=None):
         (variable := contextvars.ContextVar("word")).set(initial)
-        return variable
+        return create_library_object(variable=variable)
 
     monkeypatch.setenv(env.JOB_SECRET, "same")
-    saved = train(*change(create, lambda v, n: v.set("abc"[n - 1])))[0].save()
+    saved = train(*change(create, lambda v, n: v.variable.set("abc"[n - 1])))[0].save()
     monkeypatch.setenv(env.JOB_SECRET, secret)
-    assert recover(lambda: create(value), Mock(save=lambda: saved))[1:] == ({}, doubts)
+    _, losses, doubts = recover(lambda: create(value), Mock(save=lambda: saved))
+    assert (losses, len(doubts)) == ({}, num_doubts)
 
 
 def test_replaced_object_no_longer_matters():
@@ -364,13 +433,21 @@ def test_state_without_digests_is_checked_as_before():
 def test_string_cannot_be_guessed_without_the_secret_of_the_job(monkeypatch):
     def save(word, secret):
         monkeypatch.setenv(env.JOB_SECRET, secret)
-        old, _ = train(*change(lambda: contextvars.ContextVar("password"), lambda v, n: v.set(f"{word}{n}")))
+        holder = create_library_object(variable=contextvars.ContextVar("password"))
+        old, _ = train(*change(lambda: holder, lambda v, n: v.variable.set(f"{word}{n}")))
         (digest,) = old.save().digests.values()
         return set(digest.split())
 
     stored = save("hunter", "the job's")
     assert stored & save("hunter", "a guess") == stored & save("wrong", "a guess")
     assert stored == save("hunter", "the job's") != save("wrong", "the job's")
+
+
+def test_credential_in_a_context_variable_is_encrypted():
+    create, advance = change(lambda: contextvars.ContextVar("password"), lambda v, n: v.set(f"hunter-{n}-x9"))
+    old, _ = train(create, advance)
+    assert old.save().bodies and "hunter" not in repr(old.save())
+    assert recover(create, old)[0].owner.value.get() == "hunter-3-x9"
 
 
 def test_replaced_tensor_is_freed():

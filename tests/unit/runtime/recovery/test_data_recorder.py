@@ -510,6 +510,18 @@ def limit_by_counter(stream):
             return
 
 
+def limit_by_countdown(stream, remaining=24):
+    while remaining:
+        remaining -= 1
+        yield next(stream)
+
+
+def limit_by_budget(stream, budget=72):
+    while budget > 0:
+        yield next(stream)
+        budget = budget - len("abc")
+
+
 def limit_by_position(stream):
     """Its count is no state, and its end follows from the position."""
     for count, sample in enumerate(stream):
@@ -526,6 +538,8 @@ LIMITS = {
     "zip": lambda stream: (sample for _, sample in zip(range(24), stream, strict=False)),
     "range": limit_by_range,
     "counter": limit_by_counter,
+    "countdown": limit_by_countdown,
+    "budget": limit_by_budget,
     "position": limit_by_position,
 }
 

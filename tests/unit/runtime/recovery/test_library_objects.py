@@ -140,13 +140,10 @@ def test_unreadable_part_is_named_only_if_its_owner_changes():
     assert restart(create, lambda _: None)[1] == []
 
 
-def test_native_object_is_copied_if_new_and_named_if_changed():
+def test_native_object_is_copied_if_new():
     new, problems = restart(Thing, lambda value: setattr(value, "tree", cKDTree([[1.0], [2.0]])))
     assert (new.tree.query([2.0])[1], problems) == (1, [])
     assert restart(lambda: Thing(tree=cKDTree([[1.0]])))[1] == []
-    assert restart(lambda: cKDTree([[1.0]]), lambda tree: tree.__setstate__(cKDTree([[2.0]]).__getstate__()))[1] == [
-        "all[0] (a cKDTree cannot be copied)"
-    ]
 
 
 def test_state_dict_is_loaded_and_attributes_complete_it():

@@ -560,7 +560,9 @@ class Reviewer:
         is_incomplete = self._guard.agree_on_incomplete_step(self._group)
         if is_conclusive:
             self._status.set_not_recoverable(problems, is_incomplete=is_incomplete)
-        if problems and self._runtime.config.run.require_exact:
+        # An object that may be a cache fails such a job only if the repeated steps differ.
+        is_certain = any(kind is not Deviation.UNCERTAIN for kind in self._status.problems.values())
+        if problems and self._runtime.config.run.require_exact and self._group.all_reduce_max([is_certain])[0]:
             self._group.barrier()  # The first rank that fails ends the others.
             raise InexactRecoveryError(
                 f"a recovery would not be exact: {'. '.join(problems)}. The job fails because "

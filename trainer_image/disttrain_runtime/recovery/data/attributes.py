@@ -30,6 +30,7 @@ from torch.utils.data import DataLoader, Dataset, IterableDataset, Sampler
 
 from disttrain_runtime.recovery.data.digests import digest_contents
 from disttrain_runtime.recovery.state.stateful import get_state
+from disttrain_runtime.recovery.tracking.classes import get_table, read_closure
 from disttrain_runtime.recovery.tracking.kinds import Kind, classify_type, decode_generator, encode_generator
 
 Values = dict[str, Any]
@@ -402,11 +403,7 @@ def _list_children(value: Any) -> dict[str, Any]:
     if isinstance(value, partial):
         return {"function": value.func, "args": value.args, "keywords": value.keywords}
     if isinstance(value, FunctionType):
-        children = _list_global_generators(value)
-        for name, cell in zip(value.__code__.co_freevars, value.__closure__ or (), strict=True):
-            with suppress(ValueError):  # The variable is not assigned yet.
-                children[name] = cell.cell_contents
-        return children
+        return _list_global_generators(value) | read_closure(value)
     children = dict(_get_attributes(value))
     for name in ("__getitem__", "__iter__", "__call__"):
         if isinstance(method := getattr(type(value), name, None), FunctionType):
@@ -420,10 +417,7 @@ def _list_global_generators(function: FunctionType) -> dict[str, Any]:
 
 
 def _get_attributes(value: Any) -> dict[str, Any]:
-    with suppress(AttributeError):
-        if isinstance(attributes := object.__getattribute__(value, "__dict__"), dict):
-            return attributes
-    return {}
+    return table if isinstance(table := get_table(value), dict) else {}
 
 
 def _list_slots(node: _Node) -> Iterator[_Slot]:

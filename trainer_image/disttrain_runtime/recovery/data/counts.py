@@ -18,7 +18,7 @@ import functools
 import gc
 import operator
 from collections.abc import Iterator, Mapping
-from itertools import islice
+from itertools import islice, pairwise
 from types import CodeType, FrameType, GeneratorType
 from typing import Any
 
@@ -37,9 +37,9 @@ def read_counts(iterator: object) -> dict[str, int]:
             # The streams of Hugging Face save their counts, and reach a position by another path than at first.
             if frame is None or str(frame.f_globals.get("__name__")).startswith("datasets."):
                 continue
-            for name in _list_compared_variables(code := frame.f_code):
+            for name, sign in _list_counters(code := frame.f_code).items():
                 if type(count := frame.f_locals.get(name)) is int:
-                    counts[f"{code.co_name}.{name}"] = count
+                    counts[f"{code.co_name}.{name}"] = sign * count
         elif type(value) is _RANGE_ITERATOR:
             remaining.append(operator.length_hint(value))
         elif type(value) is islice:
@@ -68,16 +68,23 @@ def _read_remaining(items: islice[Any]) -> list[int]:
 
 
 @functools.cache
-def _list_compared_variables(code: CodeType) -> tuple[str, ...]:
-    """Return the variables that may end a generator, as in `if count >= limit`. Others may count from any number."""
-    compared: set[str] = set()
+def _list_counters(code: CodeType) -> dict[str, int]:
+    """Return the variables that may end a generator, with 1 for `if count >= limit` and -1 for `remaining -= 1`.
+
+    Others may count from any number.
+    """
+    signs: dict[str, int] = {}
     operands: set[str] = set()
-    for step in dis.get_instructions(code):
+    for earlier, step in pairwise(dis.get_instructions(code)):
+        names = step.argval if type(step.argval) is tuple else [step.argval]
         if step.opname == "COMPARE_OP":
-            compared |= operands
+            signs = dict.fromkeys(operands, 1) | signs
+        is_difference = earlier.argrepr in ("-", "-=") or earlier.opname.endswith("SUBTRACT")
+        if is_difference and step.opname.startswith("STORE_FAST") and names[0] in operands:
+            signs[names[0]] = -1
         # A remainder, as in `if count % 1000 == 0`, says nothing about the end.
         if step.opname.startswith(("STORE_", "POP_", "BINARY_MODULO")) or step.argrepr == "%":
             operands = set()
         if "LOAD_FAST" in step.opname:
-            operands.update(step.argval if type(step.argval) is tuple else [step.argval])
-    return tuple(sorted(compared))
+            operands.update(names)
+    return signs

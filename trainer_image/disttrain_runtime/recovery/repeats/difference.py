@@ -269,7 +269,8 @@ class DifferenceTest:
         # A generator that starts from the same seed in each process adds noise that no repetition shows.
         is_hidden = any(rank.has_lost_generator for rank in ranks) and not any(rank.has_other_batches for rank in ranks)
         if noise.is_beyond_noise(repetition.size, [rank.gaps + rank.changes * is_hidden for rank in ranks]):
-            self._guard.give_up(f"an unknown value ({repetition.description}, in two repetitions)", is_unnamed=True)
+            lost = self._runtime.checks.named_loss or "an unknown value"
+            self._guard.give_up(f"{lost} ({repetition.description}, in two repetitions)", is_unnamed=True)
         cause = "A second repetition gave yet other values, so the program is not deterministic"
         if is_hidden:
             cause = "Other random numbers can account for that"

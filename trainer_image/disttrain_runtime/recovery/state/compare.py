@@ -2,8 +2,8 @@
 
 It takes a digest of each attribute and of the body of every reachable object when the set-up ends. A state stores the
 digests of those that have changed since and that no carrier has, and the next process compares its own objects with
-them. They agree only if something else has restored them, such as a hook of the framework. `exempt` has the one table
-of the objects that may differ. That table cannot list every cache, so most differences are only doubts.
+them. They agree only if something else has restored them, such as `Bodies` or a hook of the framework. `exempt` has the
+one table of the objects that may differ. It cannot list every cache, so a difference inside a library is only a doubt.
 
 A snapshot reads little, because an object is not hashed again while it refers to the very same objects.
 """
@@ -17,12 +17,21 @@ from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import suppress
 from typing import Any, NamedTuple
 
+import torch
+from torch.utils.data import IterableDataset
+
 from disttrain_runtime.rank.checks import Deviation
 from disttrain_runtime.recovery.state import reading, samples
+from disttrain_runtime.recovery.state.bodies import Bodies
 from disttrain_runtime.recovery.state.places import PIPELINE, Place, Walk, serves_process
-from disttrain_runtime.recovery.state.reading import BODY, Digester, UnreadableError
+from disttrain_runtime.recovery.state.reading import BODY, REDUCTION, Digester, UnreadableError
+from disttrain_runtime.recovery.tracking import plain
+from disttrain_runtime.recovery.tracking.classes import get_table, has_native_state
 from disttrain_runtime.recovery.tracking.credentials import seal_digest
+from disttrain_runtime.recovery.tracking.encoding import Encoded
 from disttrain_runtime.recovery.tracking.graph import MISSING, ObjectGraph
+from disttrain_runtime.recovery.tracking.kinds import CONTAINERS
+from disttrain_runtime.recovery.tracking.shares import digest_sample
 from disttrain_runtime.serialization.digests import summarize_names
 
 Claims = Collection[tuple[int, str | None]]
@@ -37,8 +46,10 @@ _UNSET = (None, Digester({}).digest(None))
 class _Rule(enum.Enum):
     """When a stored digest must be matched. The values are stored."""
 
+    STATE = "state"
+    """It is no cache. Either its class gives it to pickle, or the script holds it and keeps changing it in place."""
     LOADED = "loaded"
-    """The load must restore it."""
+    """The load must restore it, unless it is a cache."""
     PREPARED = "prepared"
     """It has changed only once, in the first step or from no value. The next process may do the same on first use."""
     NUMBERS = "numbers"
@@ -47,7 +58,7 @@ class _Rule(enum.Enum):
     """It is another container in a dataset. Loading may have changed its items too."""
 
 
-_ENFORCED = frozenset({_Rule.NUMBERS})
+_ENFORCED = frozenset({_Rule.STATE, _Rule.NUMBERS})
 """The rules under which a difference makes the state incomplete. Under the others, it is reported as unchecked."""
 _DATA_RULES: dict[object, _Rule] = {samples.read_numbers: _Rule.NUMBERS, samples.read_records: _Rule.RECORDS}
 
@@ -64,18 +75,25 @@ class _Member(NamedTuple):
         return f"{self.place.path}={self.name}"
 
     @property
+    def is_new_data(self) -> bool:
+        """Whether it is a dataset or a sampler in a variable of the script. One that is large has no carrier."""
+        is_stream = issubclass(type(self.value), IterableDataset)
+        return plain.is_data(self.value) and not is_stream and self.place.has_own_members
+
+    @property
     def description(self) -> str:
         return f"the changes to {self.place.name(self.name).removeprefix('__main__.')}"
 
 
 class Comparison:
-    """Create it when the set-up has ended. The arguments are those of `Walk`.
+    """Create it when the set-up has ended. The arguments are those of `Walk` and `Bodies`.
 
     Attributes:
         expected: The stored digests that the objects of this process have not matched yet, by their keys.
     """
 
-    def __init__(self, graph: ObjectGraph, is_restored: Callable[[object], bool]) -> None:
+    def __init__(self, graph: ObjectGraph, is_restored: Callable[[object], bool], device: torch.device) -> None:
+        self._bodies = Bodies(graph, device)
         self._large = graph.data
         self._is_restored = is_restored
         walk = self._walk = Walk(graph, is_restored)
@@ -83,6 +101,8 @@ class Comparison:
         self._unchecked: dict[Place, str] = {}
         self._first: dict[str, str] = {}
         """The first digest that was seen of each change, or an empty string once it has had another."""
+        self._held: dict[str, tuple[str, object]] = {}
+        """The last digest and value of each of the script's objects with a body. The digest is empty for `STATE`."""
         self._prepared: Collection[str] = ()
         """The keys of the changes that the first review has found."""
         self._num_reviews = self._step = 0
@@ -106,6 +126,8 @@ class Comparison:
             place.due_at, self._unchecked[place] = math.inf, f"{place.path} (reading it raised {type(error).__name__})"
 
     def _digest(self, member: _Member, **options: bool) -> str:
+        if member.is_new_data and id(member.value) not in self._paths:
+            return str(digest_sample(member.value))
         digester = Digester({} if member.place.read in _DATA_RULES else self._paths, **options)
         return digester.digest_body(member.value) if member.name == BODY else digester.digest(member.value)
 
@@ -113,15 +135,17 @@ class Comparison:
         """Return a digest for another process. If it includes a string, it is keyed with the job's secret."""
         if member.place.read is samples.read_numbers:
             return samples.digest_numbers(member.value)
-        plain, full = (self._digest(member, is_portable=True, omits_text=flag) for flag in (True, False))
-        return plain if plain == full else seal_digest(full)
+        numbers, full = (self._digest(member, is_portable=True, omits_text=flag) for flag in (True, False))
+        return numbers if numbers == full else seal_digest(full)
 
-    def _list_changes(self, claims: Claims) -> list[tuple[_Member, str]]:
-        """Return each changed member that no carrier has, with its digest."""
+    def _list_changes(self, claims: Claims, *, is_deep: bool) -> list[tuple[_Member, str]]:
+        """Return each changed member that no carrier has, with its digest. A save needs `is_deep`."""
         now = time.monotonic()
         found: list[tuple[_Member, str]] = []
         idle: dict[Place, float] = {}
-        for place in [each for each in self._walk.list_touched() if each.due_at <= now]:
+        for place in self._walk.list_touched():
+            if place.due_at > now and not (is_deep and place.due_at < math.inf and has_native_state(type(place.value))):
+                continue
             began, changes = time.monotonic(), []
             with suppress(Exception):  # Another thread may be changing it.
                 changes = [each for each in self._compare_members(place, claims) if self._is_state(place, claims)]
@@ -132,22 +156,24 @@ class Comparison:
             elif changes and seconds > _SLOW_SECONDS and place.read is samples.read_records:
                 place.due_at, self._unchecked[place] = math.inf, changes[0][0].description
                 continue
-            found += changes
+            found += [each for each in changes if each[0].name == REDUCTION and self._bodies.takes(place)] or changes
         if (seconds := sum(idle.values())) > _SLOW_SECONDS:
             for place in idle:
                 place.due_at = max(place.due_at, now + seconds / _MAX_TIME_FRACTION)
+        self._held = {member.key: self._held[member.key] for member, _ in found if member.key in self._held}
         return found
 
     def _compare_members(self, place: Place, claims: Claims) -> Iterator[tuple[_Member, str]]:
         members = place.read_members()
-        owners = id(place.value), id(reading.get_table(place.value)), id(place.scope and place.scope.owner)
+        owners = id(place.value), id(get_table(place.value)), id(place.scope and place.scope.owner)
         for name in members.keys() | place.initial.keys():
             member = _Member(place, name, value := members.get(name))
             # A carrier that watches the attributes decides about numbers and about the objects of the set-up.
             is_decided = place.scope and name != BODY and (reading.is_constant(value) or id(value) in self._paths)
             if is_decided or any((owner, name or None) in claims for owner in owners):
                 continue
-            if name != BODY and (value is MISSING or issubclass(type(value), PIPELINE) or self._is_restored(value)):
+            is_position = issubclass(type(value), PIPELINE) and not member.is_new_data
+            if name != BODY and (value is MISSING or is_position or self._is_restored(value)):
                 continue
             if (digest := self._digest(member)) != place.initial.get(name) and not (name and _may_differ(member)):
                 yield member, digest
@@ -156,7 +182,7 @@ class Comparison:
         """Return whether an object is still where it was, and is part of nothing that is carried or may differ."""
         each: Place | None = None if place.read in _DATA_RULES else place
         while each is not None:
-            is_shallow = issubclass(type(each.value), reading.CONTAINERS) and each.path not in self._large
+            is_shallow = issubclass(type(each.value), CONTAINERS) and each.path not in self._large
             if ((id(each.value), None) in claims and not is_shallow) or not each.is_in_parent():
                 return False
             if each.parent is not None and serves_process(each.value):  # It has connected or started a thread since.
@@ -168,6 +194,16 @@ class Comparison:
     def _choose_rule(self, member: _Member, digest: str) -> _Rule:
         if member.place.read in _DATA_RULES:
             return _DATA_RULES[member.place.read]
+        if member.is_new_data:  # The script may build it again on its way to the position.
+            return _Rule.PREPARED
+        if _is_held_by_script(member):
+            last, value = self._held.get(member.key, (digest, None))
+            is_changing = value is member.value and last != digest
+            self._held[member.key] = "" if is_changing else digest, member.value
+            if is_changing:
+                return _Rule.STATE
+        if member.name == BODY and has_native_state(type(member.value)):
+            return _Rule.STATE
         if self._first.setdefault(member.key, digest) != digest:
             self._first[member.key] = ""
             return _Rule.LOADED
@@ -179,22 +215,39 @@ class Comparison:
         """Describe the changes that a recovery from a step would lose, each with its kind."""
         self._num_reviews += step != self._step
         self._step = step
-        rules = [(member, self._choose_rule(member, digest)) for member, digest in self._list_changes(claims)]
+        changes = [each for each in self._list_changes(claims, is_deep=False) if not self._is_carried(each[0])]
+        rules = [(member, self._choose_rule(member, digest)) for member, digest in changes]
         if self._num_reviews <= 1:
             self._prepared = {member.key for member, _ in rules}
             return {}
-        kind = Deviation.INCOMPLETE if _Rule.LOADED in _ENFORCED else Deviation.UNCERTAIN
-        return {member.description: kind for member, rule in rules if rule is _Rule.LOADED}
+        kinds = {_Rule.STATE: Deviation.INCOMPLETE, _Rule.LOADED: Deviation.UNCERTAIN}
+        return {member.description: kinds[rule] for member, rule in rules if rule in kinds}
 
-    def digest_changes(self, claims: Claims) -> dict[str, str]:
-        """Return the digests for a state. None lets anybody without the job's secret guess a string."""
-        digests = {}
-        for member, digest in self._list_changes(claims):
+    def _is_carried(self, member: _Member) -> bool:
+        return member.name in (BODY, REDUCTION) and self._bodies.takes(member.place)
+
+    def read_changes(self, claims: Claims) -> tuple[dict[str, str], dict[str, Encoded]]:
+        """Return the digests and the bodies for a state. No digest lets anybody without the job's secret guess text."""
+        digests, bodies = {}, {}
+        for member, digest in self._list_changes(claims, is_deep=True):
+            if self._is_carried(member) and (body := self._bodies.read(member.place, digest)):
+                digests[member.key], bodies[member.key] = f"{_Rule.STATE.value} carried", body
+                continue
             stored = "unreadable"
             with suppress(Exception):  # The next process then finds a difference.
                 stored = self._digest_for_state(member)
             digests[member.key] = f"{self._choose_rule(member, digest).value} {stored}"
-        return digests | self.expected
+        return digests | self.expected, bodies
+
+    def load(self, digests: Mapping[str, str], bodies: Mapping[str, Encoded]) -> None:
+        """Take the result of another process's `read_changes`, after the other carriers have loaded their entries."""
+        self.expected = dict(digests)
+        for key, body in bodies.items():
+            if (member := self._find_member(key, _Rule.STATE)) is not None and self._is_carried(member):
+                with suppress(Exception):  # An object may refuse in any way, or ignore the state. It is then lost.
+                    self._bodies.write(place := member.place, body)
+                    if member.name in (each.name for each, _ in self._compare_members(place, ())):
+                        del self.expected[key]
 
     def list_unchecked(self, claims: Claims) -> list[str]:
         """Describe the objects whose changes would not be noticed."""
@@ -222,12 +275,12 @@ class Comparison:
             with suppress(Exception):  # An object that can no longer be read differs.
                 if self._digest_for_state(member) == saved:
                     continue
-            if rule is not _Rule.LOADED and not has_stepped:
+            if rule not in (_Rule.STATE, _Rule.LOADED) and not has_stepped:
                 self.expected[key] = stored
             elif rule in _ENFORCED:
                 lost[member.description] = Deviation.INCOMPLETE
             else:
-                doubts.append(f"{member.description}, which may have been lost")
+                doubts.append(member.description)
         return lost, doubts
 
     def _find_member(self, key: str, rule: _Rule) -> _Member | None:
@@ -238,6 +291,14 @@ class Comparison:
             if place.path == path and _DATA_RULES.get(place.read) is (rule if is_data else None):
                 return _Member(place, name, place.read_members().get(name)) if self._is_state(place, ()) else None
         return None
+
+
+def _is_held_by_script(member: _Member) -> bool:
+    """Return whether the script holds an object with a body. Other means restore containers and iterators."""
+    cls: type = type(member.value)
+    is_own = member.place.is_own if member.name == BODY else member.place.has_own_members
+    has_body = not reading.is_constant(member.value) and reading.find_native_base(cls) is not None
+    return is_own and has_body and not issubclass(cls, (*CONTAINERS, Iterator))
 
 
 def _may_differ(member: _Member) -> bool:

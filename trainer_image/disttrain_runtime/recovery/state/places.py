@@ -11,6 +11,7 @@ from collections import ChainMap, deque
 from collections.abc import Callable, Container, Iterable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass, field
+from types import SimpleNamespace
 from typing import Any
 
 import torch
@@ -19,12 +20,12 @@ from torch.utils.data import DataLoader, Dataset, Sampler
 
 from disttrain_runtime.recovery.state import reading, samples
 from disttrain_runtime.recovery.state.exempt import is_client
-from disttrain_runtime.recovery.state.reading import BODY, CONTAINERS
+from disttrain_runtime.recovery.state.reading import BODY, REDUCTION
 from disttrain_runtime.recovery.tracking import holders
 from disttrain_runtime.recovery.tracking.adapters import get_ignored_state
-from disttrain_runtime.recovery.tracking.classes import get_package, list_caches
+from disttrain_runtime.recovery.tracking.classes import get_package, get_table, list_caches
 from disttrain_runtime.recovery.tracking.graph import BASE_ATTRIBUTES, MISSING, ObjectGraph, Scope
-from disttrain_runtime.recovery.tracking.kinds import Kind, classify_type, is_script_module
+from disttrain_runtime.recovery.tracking.kinds import CONTAINERS, Kind, classify_type, is_script_module
 from disttrain_runtime.recovery.tracking.mapped import is_mapped
 from disttrain_runtime.recovery.tracking.watchers import have_same_items
 from disttrain_runtime.torch_compat.modules import MODULE_TABLE, TENSOR_TABLES
@@ -50,6 +51,7 @@ class Place:
         read: Returns the attributes of `value`.
         scope: The attributes, if a carrier watches them.
         has_body: Whether the object has a body that no carrier watches.
+        is_own: Whether the script itself holds the object, so that it is no cache of a library.
         initial: The digests of the members at the end of the set-up.
         seconds: How long its last comparison took.
         due_at: The reading of the clock before which it is not read again.
@@ -62,9 +64,18 @@ class Place:
     scope: Scope | None = None
     ignored: Container[str] = ()
     has_body: bool = False
+    is_own: bool = False
     initial: dict[str, str] = field(default_factory=dict)
     seconds: float = 0.0
     due_at: float = 0.0
+
+    @property
+    def has_own_members(self) -> bool:
+        """Whether the script itself holds the objects in this one."""
+        if self.scope is not None and type(self.value) is not SimpleNamespace:
+            return self.scope.is_script
+        is_view = type(self.value).__name__ in ("memoryview", "managedbuffer")
+        return self.is_own and (is_view or issubclass(type(self.value), (*CONTAINERS, SimpleNamespace)))
 
     def read_members(self) -> dict[str, Any]:
         """Return the attributes that are not ignored, and the object itself if it has a body."""
@@ -79,7 +90,7 @@ class Place:
 
     def name(self, member: str) -> str:
         """Return the path of a member."""
-        if member == BODY:
+        if member in (BODY, REDUCTION):
             return self.path
         return self.scope.format_path(member) if self.scope else f"{self.path}.{member}"
 
@@ -93,7 +104,8 @@ class Place:
 def serves_process(value: object) -> bool:
     """Return whether an object is a library's client, a mapped file, or a way to communicate with another thread."""
     if type(value) is mmap.mmap:
-        return value.closed or memoryview(value).readonly or is_mapped(torch.frombuffer(value, dtype=torch.uint8))
+        is_writable = not (value.closed or memoryview(value).readonly)
+        return not is_writable or is_mapped(torch.frombuffer(value, dtype=torch.uint8), in_memory=("/dev/zero",))
     if (package := get_package(cls := type(value))) in ("queue", "_queue", "threading"):
         return holders.is_shared(value)
     return package not in sys.stdlib_module_names and not is_script_module(cls.__module__) and is_client(value)
@@ -162,7 +174,7 @@ class Walk:
                         Place(name, dataset, read=each) for each in (samples.read_numbers, samples.read_records)
                     ]
             return
-        scope = self._scopes.get(id(reading.get_table(value))) or self._scopes.get(id(value))
+        scope = self._scopes.get(id(get_table(value))) or self._scopes.get(id(value))
         is_carried = kind in _CARRIED_KINDS or (kind is not None and holders.holds_data(value))
         if is_carried or (kind is None and id(value) in self._graph.paths) or self._is_restored(value):
             return
@@ -178,10 +190,12 @@ class Walk:
         may_be_left_out = kind is Kind.CONTAINER and path in self._graph.library_paths and path not in self._graph.data
         has_body = may_be_left_out or kind not in (Kind.CONTAINER, Kind.TUPLE)
         has_body = has_body and reading.find_native_base(cls) is not None and not reading.may_differ(value)
-        self._add_object(Place(path, value, parent, scope=scope, ignored=ignored, has_body=has_body))
+        has_body = has_body and cls is not memoryview  # The object that it shows has a place.
+        is_own = parent.has_own_members if parent else path not in self._graph.library_paths
+        self._add_object(Place(path, value, parent, scope=scope, ignored=ignored, has_body=has_body, is_own=is_own))
 
     def _add_object(self, place: Place) -> None:
-        is_container, table = issubclass(type(place.value), CONTAINERS), reading.get_table(place.value)
+        is_container, table = issubclass(type(place.value), CONTAINERS), get_table(place.value)
         if is_container and not place.has_body and place.read is not dict and table is None:
             place.due_at = math.inf  # A carrier has all of it.
         elif not place.has_body or (is_container and len(place.value) <= reading.MAX_ITEMS):

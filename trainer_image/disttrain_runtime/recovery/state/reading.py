@@ -15,8 +15,7 @@ import marshal
 import sys
 import threading
 import types
-from collections import OrderedDict, deque
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Mapping
 from contextlib import suppress
 from itertools import islice
 from pathlib import PurePath
@@ -26,17 +25,22 @@ import xxhash
 from torch import Tensor, nn
 
 from disttrain_runtime.recovery.state.exempt import SUMMARIES, find_exemption_of_name, is_exempt
-from disttrain_runtime.recovery.tracking.classes import get_package, list_slots
+from disttrain_runtime.recovery.tracking import classes
+from disttrain_runtime.recovery.tracking.classes import get_package, get_table
+from disttrain_runtime.recovery.tracking.kinds import CONTAINERS, list_items, read_children
 from disttrain_runtime.serialization.digests import digest_tensor
 from disttrain_runtime.torch_compat.tensors import get_version
 
 BODY = ""
 """The name of an object's body among its attributes."""
+REDUCTION = "__reduce__()"
+"""The same for a Python object, whose body is a part that only its reduction shows."""
 SCALARS = frozenset({bool, int, float, complex, str, bytes, type(None)})
-CONTAINERS = (dict, list, tuple, deque, set, frozenset)
 MAX_ITEMS = 256
 """The items of a longer container are read in bulk if they are plain data, and otherwise only the first ones are."""
 _MAX_BYTES = 256 * 1024 * 1024
+_MAX_READ_ONLY_BYTES = 1024 * 1024
+"""A larger buffer that cannot be written to is data, and may be a file."""
 _MAX_OBJECTS = 20_000
 _MAX_DEPTH = 32
 _CONSTANTS = (type, types.ModuleType, types.CodeType, types.FrameType, enum.Enum, range, PurePath)
@@ -71,26 +75,21 @@ def find_native_base(cls: Any) -> type | None:
     return None
 
 
-def get_table(value: object) -> dict[str, Any] | None:
-    """Return the `__dict__` of an object, without running its code."""
-    if issubclass(type(value), threading.local):
-        return vars(value)
-    return object.__getattribute__(value, "__dict__") if type(value).__dictoffset__ else None
+def find_summary(cls: type) -> str:
+    """Return the method whose result stands for the body of an instance, or an empty string."""
+    base = find_native_base(cls) or object
+    return SUMMARIES.get(f"{base.__module__}.{base.__name__}", "hexdigest" * hasattr(base, "hexdigest"))
 
 
 def read_attributes(value: Any) -> dict[str, Any]:
     """Return the attributes of an object. A function also has the cells of its closure and its defaults."""
-    attributes = dict(get_table(value) or {})
-    names = list_slots(type(value))
+    if type(value) is types.CellType:
+        return dict(zip(["cell_contents"], gc.get_referents(value), strict=False))
+    attributes = classes.read_attributes(value)
     if type(value) is types.FunctionType:
         attributes |= zip(value.__code__.co_freevars, value.__closure__ or (), strict=True)
+        attributes |= {name: getattr(value, name) for name in ("__code__", "__defaults__", "__kwdefaults__")}
         attributes.pop("__classdict__", None)
-        names = ["__code__", "__defaults__", "__kwdefaults__"]
-    elif type(value) is types.CellType or issubclass(type(value), Tensor):
-        names = ["cell_contents"] * (type(value) is types.CellType)
-    for name in names:
-        with suppress(AttributeError, ValueError):  # It has not been assigned.
-            attributes[name] = object.__getattribute__(value, name)
     return attributes
 
 
@@ -99,17 +98,8 @@ def list_children(value: Any) -> list[tuple[str, Any]]:
     cls: Any = type(value)
     if issubclass(cls, set | frozenset | Tensor) or not find_native_base(cls):
         return []
-    items = _iterate(value, with_keys=False) if issubclass(type(value), CONTAINERS) else _list_referents(value)
+    items = read_children(value, MAX_ITEMS).values() if issubclass(type(value), CONTAINERS) else _list_referents(value)
     return [(f"[#{index}]", item) for index, item in enumerate(islice(items, MAX_ITEMS))]
-
-
-def _iterate(container: Any, *, with_keys: bool) -> Iterator[Any]:
-    base: Any = next(each for each in (OrderedDict, *CONTAINERS) if issubclass(type(container), each))
-    if issubclass(base, dict):
-        items: Iterable[Any] = base.items(container) if with_keys else base.values(container)
-    else:
-        items = base.__iter__(container)
-    return iter(items)
 
 
 def _list_referents(value: object) -> list[Any]:
@@ -131,7 +121,7 @@ def read_body(value: Any) -> Any:
         return None
     if issubclass(cls, CONTAINERS):
         return _read_items(value)
-    if method := SUMMARIES.get(f"{base.__module__}.{base.__name__}", "hexdigest" * hasattr(base, "hexdigest")):
+    if method := find_summary(cls):
         return getattr(value, method)()
     if cls is contextvars.ContextVar:
         return [value.get(None)]
@@ -161,7 +151,7 @@ def reduce_object(value: Any) -> list[Any]:
 
 
 def _read_items(container: Any) -> Any:
-    items = _iterate(container, with_keys=True)
+    items = list_items(container)
     first = list(islice(items, MAX_ITEMS))
     digest, size = xxhash.xxh3_64(), 0
     with suppress(ValueError):  # The items are not plain data.
@@ -172,7 +162,7 @@ def _read_items(container: Any) -> Any:
 
 
 def _hash_buffer(view: memoryview) -> int:
-    if view.readonly or not view.nbytes:
+    if not view.nbytes or (view.readonly and view.nbytes > _MAX_READ_ONLY_BYTES):
         return view.nbytes
     if view.c_contiguous:
         return xxhash.xxh3_64_intdigest(view)
@@ -248,4 +238,4 @@ def has_own_reduction(value: object) -> bool:
 
 def read_with_reduction(value: Any) -> dict[str, Any]:
     """Do the same as `read_attributes` for an object whose reduction shows a part that cannot be read by itself."""
-    return {"__reduce__()": reduce_object(value)} | read_attributes(value)
+    return {REDUCTION: reduce_object(value)} | read_attributes(value)

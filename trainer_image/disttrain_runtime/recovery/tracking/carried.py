@@ -22,6 +22,7 @@ from disttrain_runtime.recovery.state.carriers.streams import Positions
 from disttrain_runtime.recovery.state.carriers.tensors import LARGE_BYTES
 from disttrain_runtime.recovery.state.compare import Claims, Comparison
 from disttrain_runtime.recovery.state.rank_state import from_bytes, join_parts, split_parts
+from disttrain_runtime.recovery.tracking import plain
 from disttrain_runtime.recovery.tracking.clocks import has_reading
 from disttrain_runtime.recovery.tracking.contents import count_bytes
 from disttrain_runtime.recovery.tracking.encoding import Encoded
@@ -41,6 +42,7 @@ from disttrain_runtime.torch_compat.modules import get_buffer_table
 
 logger = logging.getLogger(__name__)
 
+_ENCODED_FIELDS = ("entries", "constants", "bodies")
 _TINY_BYTES = 256
 _TINY_TEXT = 4096
 """An entry whose tensors and text are this small counts as a counter."""
@@ -59,7 +61,8 @@ class Export:
         not_restored: Descriptions of the state that no checkpoint can hold.
         kinds: The `Deviation` of each of them, by its value. It is None in a record of 0.6.0 or earlier.
         unchecked: Descriptions of the state that may have changed unnoticed.
-        digests: The result of `Comparison.digest_changes`. A record of 0.7.0 or earlier has none.
+        digests: The digests from `Comparison.read_changes`. A record of 0.7.0 or earlier has none.
+        bodies: Likewise its bodies.
         clock: See `StateTracker.clock`.
         storages: The result of `SharedStorage.describe`, as JSON.
         generators: The result of `LibraryGenerators.read` by the rank, as JSON. A rank that a resize adds keeps its own
@@ -74,6 +77,7 @@ class Export:
     kinds: dict[str, str] | None = None
     unchecked: list[str] = field(default_factory=list)
     digests: dict[str, str] = field(default_factory=dict)
+    bodies: dict[str, Encoded] = field(default_factory=dict)
     clock: str = ""
     storages: str = "[]"
     generators: str = "{}"
@@ -93,14 +97,14 @@ class Export:
 
     @property
     def values(self) -> dict[str, Encoded]:
-        """The constants and the entries."""
-        return self.constants | self.entries
+        """The constants, the entries and the bodies."""
+        return self.constants | self.entries | self.bodies
 
     def state_dict(self, shared: Collection[str] = ()) -> dict[str, Any]:
         """Return the fields as strings and uint8 tensors, without the `shared` values, which another export has."""
         state = {item.name: getattr(self, item.name) for item in fields(self)}
         omitted = set(shared)
-        for name in ("entries", "constants"):
+        for name in _ENCODED_FIELDS:
             state[name] = {
                 key: None if key in omitted else [value.text, *map(flatten_to_bytes, value.tensors)]
                 for key, value in state[name].items()
@@ -112,7 +116,7 @@ class Export:
         """Invert `state_dict`. `base` has the shared values."""
         shared = base.values if base is not None else {}
         values = {item.name: state[item.name] for item in fields(cls) if item.name in state}
-        for name in ("entries", "constants"):
+        for name in values.keys() & _ENCODED_FIELDS:
             values[name] = {
                 key: Encoded(item[0], item[1:]) if item else shared[key] for key, item in state[name].items()
             }
@@ -195,7 +199,7 @@ class CarriedState:
             self._optimizers = None if roots.is_opaque else optimizers
             self._storage = SharedStorage(partial(_list_initial_tensors, tracker, self._optimizers))
             self._generators = LibraryGenerators(tracker.graph.paths)
-            self.comparison = Comparison(tracker.graph, roots.is_restored)
+            self.comparison = Comparison(tracker.graph, roots.is_restored, self._device)
 
     def _list_optimizer_tensors(self) -> dict[str, Tensor]:
         tensors = self._optimizers.list_created_tensors() if self._optimizers else {}
@@ -222,11 +226,12 @@ class CarriedState:
                 constants, _ = tracker.encode(keys=self._select_constants(tracker, checksums))
                 model = "a sharded model" if tracker.roots.is_sharded else "the model under this strategy"
                 claims = _list_claims(tracker, entries)
-                digests = self.comparison.digest_changes(claims)
+                digests, bodies = self.comparison.read_changes(claims)
                 unchecked = tracker.list_unchecked() + self.comparison.list_unchecked(claims)
                 return Export(
                     entries=entries,
                     digests=digests,
+                    bodies=bodies,
                     checksums=checksums,
                     constants=constants,
                     clock=tracker.clock,
@@ -309,7 +314,7 @@ class CarriedState:
                     )
                 keys = export.entries.keys() & tracker.keys
                 checks.has_timer = any(has_reading(tracker.describe(key), tracker.get_value(key)) for key in keys)
-                self.comparison.expected = dict(export.digests)
+                self.comparison.load(export.digests, export.bodies)
         if self._has_failed:
             problems[self._describe_failure()] = Deviation.INCOMPLETE
         self._inherited = problems
@@ -324,7 +329,8 @@ class CarriedState:
             for description, kind in lost.items():
                 checks.add_not_restored(description, kind=kind)
             for description in doubts:
-                checks.add_unchecked(description)
+                checks.named_loss = description
+                checks.add_unchecked(f"{description}, which may have been lost")
 
     def pack_counters(self) -> bytes:
         """Return the tiny entries as they are now, for `preview`. This may wait for the device."""
@@ -395,7 +401,7 @@ def _list_claims(tracker: StateTracker, entries: Iterable[str]) -> Claims:
     graph = tracker.graph
     # A library's container that cannot be copied is left out without a notice, because it may hold only resources.
     keys = {key for key in tracker.keys if not (key in graph.library_paths and key in graph.by_kind[Kind.CONTAINER])}
-    keys.update(entries)
+    keys = {key for key in keys if not plain.is_data(tracker.get_value(key))}.union(entries)  # So is a large dataset.
     return {(id(owner), name) for owner, name in map(tracker.locate, keys)}
 
 

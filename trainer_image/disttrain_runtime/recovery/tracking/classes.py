@@ -10,8 +10,10 @@ from __future__ import annotations
 import functools
 import gc
 import re
+import threading
 import types
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from itertools import compress
 from typing import Any, TypeVar
 
@@ -65,11 +67,17 @@ def is_native(cls: type) -> bool:
     return not is_value and any(isinstance(constructor, types.BuiltinFunctionType) for constructor in constructors)
 
 
+def has_pickle_state(cls: type) -> bool:
+    """Return whether a class defines both `__getstate__` and `__setstate__`."""
+    inherited = getattr(object, "__getstate__", None)
+    return hasattr(cls, "__setstate__") and getattr(cls, "__getstate__", inherited) is not inherited
+
+
+@cache_by_class
 def has_native_state(cls: type) -> bool:
-    """Return whether an extension module itself gives the class both `__getstate__` and `__setstate__`."""
-    methods = [getattr(cls, name, None) for name in ("__getstate__", "__setstate__")]
-    absent = (None, getattr(object, "__getstate__", None))
-    return is_native(cls) and not any(method in absent or isinstance(method, types.FunctionType) for method in methods)
+    """Return whether an extension module itself gives the class both of these methods."""
+    methods = (getattr(cls, name, None) for name in ("__getstate__", "__setstate__"))
+    return is_native(cls) and has_pickle_state(cls) and types.FunctionType not in map(type, methods)
 
 
 def find_instances(base: type) -> list[Any]:
@@ -93,11 +101,27 @@ def list_slots(cls: type) -> list[str]:
     return [name for name, member in members if isinstance(member, types.MemberDescriptorType)]
 
 
+def get_table(value: object) -> dict[str, Any] | None:
+    """Return the `__dict__` of an object. A lazy module or a proxy would load its target if it were asked for that."""
+    if issubclass(type(value), threading.local):
+        return vars(value)
+    return object.__getattribute__(value, "__dict__") if type(value).__dictoffset__ else None
+
+
 def read_attributes(value: object) -> dict[str, Any]:
-    """Return the attributes of an object, including its slots."""
+    """Return the attributes of an object, including its slots, without running its code."""
     cls: type = type(value)
-    slots = {name: getattr(value, name) for name in list_slots(cls) if hasattr(value, name)}
-    return {**(vars(value) if cls.__dictoffset__ else {}), **slots}
+    attributes = dict(get_table(value) or ())
+    for name in list_slots(cls):
+        with suppress(AttributeError):  # It has not been assigned.
+            attributes[name] = object.__getattribute__(value, name)
+    return attributes
+
+
+def read_closure(function: Any) -> dict[str, Any]:
+    """Return the variables in the closure of a Python function that have been assigned."""
+    cells = zip(function.__code__.co_freevars, function.__closure__ or (), strict=True)
+    return {name: value for name, cell in cells for value in gc.get_referents(cell)}
 
 
 def write_attributes(value: object, attributes: Mapping[str, Any]) -> None:

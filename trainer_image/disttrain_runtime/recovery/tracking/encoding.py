@@ -2,7 +2,7 @@
 
 An object that existed before training is named by its path. A newer one is described by its class and its contents.
 Unlike pickle, decoding imports nothing and calls no function that the data names, other than the
-`__tensor_unflatten__` of a tensor class and the `__setstate__` that an extension module gives a library's class.
+`__tensor_unflatten__` of a tensor class and the `__setstate__` of an extension module's class or of Pillow's image.
 """
 
 from __future__ import annotations
@@ -12,6 +12,7 @@ import enum
 import json
 import logging
 import marshal
+import math
 import sys
 import threading
 import weakref
@@ -35,6 +36,7 @@ from torch.optim import Optimizer
 from typing_extensions import override
 
 from disttrain_runtime.recovery.state.dtensors import describe_shard, get_local_tensor, is_dtensor
+from disttrain_runtime.recovery.state.rank_state import from_bytes, to_bytes
 from disttrain_runtime.recovery.tracking import holders, plain
 from disttrain_runtime.recovery.tracking.classes import (
     get_package,
@@ -139,6 +141,8 @@ class Encoder:
         live: Newer objects that the other process has too, by name. Their contents are encoded if they have any.
     """
 
+    _MAX_HEX_BYTES: float = 64 * 1024
+
     def __init__(
         self,
         graph: ObjectGraph,
@@ -197,6 +201,8 @@ class Encoder:
             return value
         if value is MISSING:
             return ["missing"]
+        if type(value) is bytes and len(value) > self._MAX_HEX_BYTES:
+            return ["buffer", self._add_tensors([from_bytes(value)])]
         kind = classify(value)
         if kind is Kind.VALUE:
             return _encode_value(value)
@@ -254,7 +260,7 @@ class Encoder:
         if kind is Kind.TENSOR:
             self._result.sources[self._labels[id(value)][0]] = value
             return self._encode_tensor(value)
-        if kind is Kind.ARRAY and value.dtype.kind not in "VT":
+        if kind is Kind.ARRAY and (value.dtype.kind not in "VT" or self._can_copy_records(value)):
             return self._encode_array(value)
         if kind is Kind.GENERATOR:
             place = isinstance(value, torch.Generator) and describe_place(value.device)
@@ -269,18 +275,27 @@ class Encoder:
                 self._result.is_abridged = True
                 return ["holder", type(value).__name__]
             return ["holder", type(value).__name__, self._encode(holders.read(value))]
-        if is_native_object(value):
-            return ["native", _name_class(type(value)), self._encode(read_native_state(value))]
+        if is_native_object(value) or (kind is Kind.FOREIGN and _is_image(type(value))):
+            if self.abridge and _is_image(type(value)):
+                self._result.is_abridged = True
+                return ["native"]
+            return ["native", _name_class(type(value)), self._encode(_read_state(value))]
         if kind in (Kind.OBJECT, Kind.FOREIGN) and not has_finalizer(type(value)):
             return ["object", _name_class(type(value)), self._encode_attributes(value, kind)]
         raise EncodingError(value)
+
+    def _can_copy_records(self, array: Any) -> bool:
+        """Refuse a new view of a structured array, which would no longer share its memory."""
+        is_whole = array.base is None or self._get_anchors is None
+        return bool(array.dtype.names) and not array.dtype.hasobject and is_whole
 
     def _encode_array(self, value: Any) -> list[Any]:
         if value.dtype.kind == "O":
             return ["objects", list(value.shape), self._encode_items(value.ravel())]
         if value.base is not None and (parts := list_live_parts(value)) and (view := self._encode_anchored(*parts)):
             return ["array alias", view]
-        return ["array", self._add_tensors(list_parts(self._read(value))), value.dtype.str, list(value.shape)]
+        dtype = value.dtype.descr if value.dtype.names else value.dtype.str
+        return ["array", self._add_tensors(list_parts(self._read(value))), dtype, list(value.shape)]
 
     def _encode_attributes(self, value: Any, kind: Kind) -> Any:
         cls: type = type(value)
@@ -419,6 +434,8 @@ class ExactEncoder(Encoder):
         modules: The names of the Python modules that the other process has imported when it decodes.
     """
 
+    _MAX_HEX_BYTES = math.inf  # Each of its tensors is the memory of a live one.
+
     def __init__(self, graph: ObjectGraph, modules: Collection[str]) -> None:
         super().__init__(graph, read_contents, cache(lambda: Anchors(graph.objects, graph.by_kind[Kind.TENSOR])))
         self._modules = modules
@@ -535,9 +552,14 @@ def is_managed(value: object) -> bool:
     return type(value) is Tensor and bool(vars(value)) and value.is_cpu and not value.untyped_storage().resizable()
 
 
-def read_native_state(value: Any) -> Any:
-    """Return the state of an object of an extension module. Raises EncodingError."""
-    if has_native_state(type(value)):
+def _is_image(cls: type) -> bool:
+    """Return whether a class is Pillow's. The `__setstate__` of just any Python class could run what the data says."""
+    return get_package(cls) == "PIL" and issubclass(cls, getattr(sys.modules.get("PIL.Image"), "Image", ()))
+
+
+def _read_state(value: Any) -> Any:
+    """Return what an object gives to pickle. Raises EncodingError."""
+    if has_native_state(type(value)) or _is_image(type(value)):
         with suppress(Exception):  # A class may refuse with any error.
             return value.__getstate__()
     raise EncodingError(value)
@@ -639,6 +661,7 @@ class Decoder:
             "duration": datetime.timedelta,
             "device": self._decode_device,
             "bytes": bytes.fromhex,
+            "buffer": lambda index: to_bytes(self._tensors[index]),
             "dtype": find_dtype,
             "file": Path,
             "tuple": self._decode_tuple,
@@ -756,7 +779,7 @@ class Decoder:
 
     def _decode_native(self, name: str, state: Any) -> Any:
         cls = self._find_class(name)
-        if classify_type(cls) is not Kind.FOREIGN or not has_native_state(cls):
+        if classify_type(cls) is not Kind.FOREIGN or not (has_native_state(cls) or _is_image(cls)):
             raise LookupError(name)
         created = cls.__new__(cls)
         created.__setstate__(self._decode(state))
@@ -809,9 +832,10 @@ class Decoder:
             flatten_to_bytes(get_local_tensor(tensor)).copy_(flatten_to_bytes(self._tensors[index]))
         return nn.Parameter(tensor, is_trained) if is_parameter else tensor.requires_grad_(is_trained)
 
-    def _decode_array(self, index: int | None, dtype: str, shape: list[int]) -> Any:
+    def _decode_array(self, index: int | None, dtype: str | list[Any], shape: list[int]) -> Any:
         data = view_bytes(self._tensors[index]) if index is not None else b""
-        return sys.modules["numpy"].frombuffer(data, dtype).reshape(shape).copy()
+        numpy = sys.modules["numpy"]
+        return numpy.frombuffer(data, numpy.lib.format.descr_to_dtype(dtype)).reshape(shape).copy()
 
     def _decode_objects(self, shape: list[int], items: Any) -> Any:
         return sys.modules["numpy"].fromiter(self._decode_items(items), object).reshape(shape)

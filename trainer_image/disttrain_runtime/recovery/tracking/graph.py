@@ -23,7 +23,7 @@ from torch.utils.data import DataLoader
 
 from disttrain_runtime.recovery.tracking import lazy_imports, plain, positions
 from disttrain_runtime.recovery.tracking.adapters import ModuleExtraState
-from disttrain_runtime.recovery.tracking.classes import list_caches, list_slots
+from disttrain_runtime.recovery.tracking.classes import list_caches, list_slots, read_closure
 from disttrain_runtime.recovery.tracking.kinds import (
     DICTS,
     FROZEN_DICTS,
@@ -443,12 +443,8 @@ def _is_decorated(function: types.FunctionType, qualname: str, max_decorators: i
     """Return whether a function is the one with this name, or wraps it as a decorator without `wraps` does."""
     if function.__qualname__ == qualname:
         return True
-    for cell in (function.__closure__ or ()) if max_decorators else ():
-        with suppress(ValueError):  # The cell is empty.
-            inner = cell.cell_contents
-            if isinstance(inner, types.FunctionType) and _is_decorated(inner, qualname, max_decorators - 1):
-                return True
-    return False
+    inner = [each for each in read_closure(function).values() if isinstance(each, types.FunctionType)]
+    return max_decorators > 0 and any(_is_decorated(each, qualname, max_decorators - 1) for each in inner)
 
 
 def _holds_tensors(item: Any, *, is_named: bool) -> bool:

@@ -19,7 +19,7 @@ import struct
 import sys
 import types
 from abc import ABC, abstractmethod
-from collections import ChainMap, UserDict, UserList, deque
+from collections import ChainMap, OrderedDict, UserDict, UserList, deque
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from dataclasses import is_dataclass
@@ -42,6 +42,7 @@ from disttrain_runtime.system.user_code import OWN_PACKAGES, is_user_module
 SCALAR_TYPES = frozenset({bool, int, float, str, type(None)})
 FROZEN_DICTS: tuple[type[Any], ...] = (builtins.frozendict,) if sys.version_info >= (3, 15) else ()
 DICTS: tuple[type[dict[Any, Any]], ...] = (dict, *FROZEN_DICTS)
+CONTAINERS: tuple[Any, ...] = (OrderedDict, *DICTS, list, tuple, deque, set, frozenset)
 FRAMEWORKS = frozenset({"torch", "transformers", "accelerate", "lightning", "pytorch_lightning", "lightning_fabric"})
 SERVICES = frozenset({
     "tqdm", "rich", "loguru", "psutil", "matplotlib", "fsspec", "huggingface_hub", "tokenizers", "datasets", "evaluate",
@@ -148,17 +149,24 @@ def _is_flat(value: object) -> bool:
     return all(classify_type(cls) in data or cls is torch.distributed.ProcessGroup for cls in held)
 
 
-def read_children(value: Any, max_items: int | None = None) -> dict[Any, Any]:
-    """Return the items of a container by their keys or positions, and the attributes of any other object.
+def list_items(container: Any) -> Iterator[Any]:
+    """Return the items of a container, and those of a dict as pairs. No method of a subclass runs."""
+    base = next(each for each in CONTAINERS if issubclass(type(container), each))
+    return iter(base.items(container) if issubclass(base, DICTS) else base.__iter__(container))
 
-    `max_items` limits the items, but not the attributes. No method of a subclass of dict runs.
-    """
-    cls: type = type(value)
-    if base := next((each for each in DICTS if issubclass(cls, each)), None):
-        return dict(islice(base.items(value), max_items))
-    if classify_type(cls) in (Kind.CONTAINER, Kind.TUPLE):
-        return dict(enumerate(islice(value, max_items)))
-    return read_attributes(value)
+
+def list_values(container: Any) -> Iterable[Any]:
+    """Return the values of a dict or a frozendict without calling a subclass, and any other container itself."""
+    base = next((each for each in DICTS if issubclass(type(container), each)), None)
+    return container if base is None else base.values(container)
+
+
+def read_children(value: Any, max_items: int | None = None) -> dict[Any, Any]:
+    """Return the first items of a container by their keys or positions, and all attributes of any other object."""
+    if not issubclass(type(value), CONTAINERS):
+        return read_attributes(value)
+    items = islice(list_items(value), max_items)
+    return dict(items if issubclass(type(value), DICTS) else enumerate(items))
 
 
 def list_members(value: object) -> list[Any]:
@@ -181,12 +189,6 @@ def is_native_object(value: object) -> bool:
     """Return whether a library's object may keep training state in an extension module."""
     cls: type = type(value)
     return classify_type(cls) is Kind.FOREIGN and classes.is_native(cls) and not classes.is_service(cls)
-
-
-def list_values(container: Any) -> Iterable[Any]:
-    """Return the values of a dict or a frozendict without calling a subclass, and any other container itself."""
-    base = next((each for each in DICTS if issubclass(type(container), each)), None)
-    return container if base is None else base.values(container)
 
 
 def create_frozen(cls: Any, items: Any) -> Any:

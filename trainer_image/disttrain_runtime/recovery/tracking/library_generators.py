@@ -30,7 +30,7 @@ from disttrain_runtime.rank.import_hooks import when_imported
 from disttrain_runtime.recovery.state.rank_state import from_bytes, to_bytes
 from disttrain_runtime.recovery.tracking import kinds
 from disttrain_runtime.recovery.tracking.adapters import get_ignored_state
-from disttrain_runtime.recovery.tracking.classes import cache_by_class, get_package, is_service, list_slots
+from disttrain_runtime.recovery.tracking.classes import cache_by_class, get_package, is_service
 from disttrain_runtime.recovery.tracking.kinds import Kind
 from disttrain_runtime.system.user_code import OWN_PACKAGES
 
@@ -181,19 +181,8 @@ def _is_searched(cls: type) -> bool:
 
 
 def _read_members(owner: Any) -> Mapping[Any, Any]:
-    cls = type(owner)
-    if issubclass(cls, dict):
-        return dict(dict.items(owner)) if dict.__len__(owner) <= _MAX_ITEMS else {}
-    if issubclass(cls, list | tuple):
-        return dict(enumerate(owner)) if cls in (list, tuple) and len(owner) <= _MAX_ITEMS else {}
-    if issubclass(cls, type):
-        return dict(vars(owner))
-    # A lazy module or a proxy would load its target if its own methods were used.
-    members = dict(object.__getattribute__(owner, "__dict__")) if cls.__dictoffset__ else {}
-    for name in list_slots(cls):
-        with suppress(AttributeError):
-            members[name] = object.__getattribute__(owner, name)
-    return members
+    members = kinds.read_children(owner, _MAX_ITEMS + 1)
+    return {} if issubclass(type(owner), dict | list | tuple) and len(members) > _MAX_ITEMS else members
 
 
 def _is_generator(value: object) -> bool:

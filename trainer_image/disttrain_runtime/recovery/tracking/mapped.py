@@ -11,8 +11,8 @@ from torch import Tensor
 from disttrain_runtime.serialization.parts import list_dense_parts
 
 
-def is_mapped(value: Any) -> bool:
-    """Return whether a file backs the memory of a tensor or an array. Shared memory has no file."""
+def is_mapped(value: Any, in_memory: tuple[str, ...] = ("/dev/", "/memfd:", "/SYSV")) -> bool:
+    """Return whether a file backs the memory of a tensor or an array, other than the shared memory in `in_memory`."""
     if isinstance(value, Tensor):
         addresses = [part.data_ptr() for part in list_dense_parts(value) if part.is_cpu]
     else:
@@ -22,7 +22,7 @@ def is_mapped(value: Any) -> bool:
             extent, *_, name = line.split(maxsplit=5)
             start, end = (int(text, 16) for text in extent.split("-"))
             if any(start <= address < end for address in addresses):
-                return name.startswith("/") and not name.startswith(("/dev/", "/memfd:", "/SYSV"))
+                return name.startswith("/") and not name.startswith(in_memory)
     return False
 
 

@@ -426,6 +426,7 @@ class CheckedState:
         if is_resized and (tracker := self.carried.tracker) is not None and tracker.loaded_data:
             names = [tracker.describe(key) for key in sorted(tracker.loaded_data)]
             self._checks.add_unchecked(f"{summarize_names(names)}, which may be the share of a rank in the old group")
+            self._checks.digest_copied_data = tracker.shares.digest_copies
         self.restored_attempt = record.attempt
         self.restored_file_mark = record.file_mark
         self.restored_lineage = record.lineage

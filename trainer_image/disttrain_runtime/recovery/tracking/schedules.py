@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import functools
 import types
-from contextlib import suppress
 from typing import Any
 
+from disttrain_runtime.recovery.tracking.classes import read_closure
 from disttrain_runtime.recovery.tracking.kinds import SCALAR_TYPES
 from disttrain_runtime.torch_compat.optimizers import list_inner_schedulers
 
@@ -29,8 +29,5 @@ def _describe_function(function: Any) -> object:
     if isinstance(function, functools.partial):
         values = [*function.args, *function.keywords.values()]
         return _describe_function(function.func), [value for value in values if type(value) in SCALAR_TYPES]
-    values = list(getattr(function, "__defaults__", None) or ())
-    for cell in getattr(function, "__closure__", None) or ():
-        with suppress(ValueError):  # The variable is not assigned yet.
-            values.append(cell.cell_contents)
+    values = [*(function.__defaults__ or ()), *read_closure(function).values()] if _is_function(function) else []
     return getattr(function, "__code__", None), [value for value in values if type(value) in SCALAR_TYPES]

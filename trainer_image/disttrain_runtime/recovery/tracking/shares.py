@@ -6,12 +6,13 @@ labelled = Subset(pool, labelled.indices + hardest)  # This is state, and begins
 ```
 
 As with what training assigns to a loader, a copy is restored only in place of a value that the resize has not changed.
+Where a rank has none, the ranks compare their copies after the first step. If these differ, the state is incomplete.
 """
 
 from __future__ import annotations
 
 import json
-from collections.abc import Iterable, Iterator
+from collections.abc import Container, Iterable, Iterator
 from contextlib import suppress
 from itertools import islice
 from typing import Any
@@ -44,6 +45,8 @@ class Shares:
         self.origins = json.dumps(self._origins)
         self._changed: set[str] | None = None
         self._copies: WeakValueDictionary[int, Any] = WeakValueDictionary()
+        self._digests: dict[int, int] = {}
+        """The digest of each copy before loading could change it, without what it has from this process's set-up."""
 
     def begin_load(self, origins: str, *, is_resized: bool) -> None:
         """Prepare for `is_own_share`, given the `origins` of the process that has saved the state."""
@@ -52,7 +55,12 @@ class Shares:
 
     def note_copies(self, values: Iterable[Any]) -> None:
         """Note the datasets and samplers that a load has created, which a later load may replace."""
-        self._copies.update({id(value): value for value in values})
+        for value in values:
+            self._copies[id(value)], self._digests[id(value)] = value, digest_sample(value, self._paths)
+
+    def digest_copies(self) -> str:
+        """Return a digest of the copies from which a loader reads, or an empty string if there are none."""
+        return " ".join(sorted(str(self._digests[key]) for key in plain.list_data_in_use() if key in self._copies))
 
     def is_own_share(self, own: object, copy: object) -> bool:
         """Return whether a value that this process has built must stay in place of a copy from another process."""
@@ -63,16 +71,16 @@ class Shares:
         return digest_sample(own) != digest_sample(copy)  # The script has built it again on its way to the position.
 
 
-def digest_sample(value: Any) -> int:
+def digest_sample(value: Any, skipped: Container[int] = ()) -> int:
     """Return a digest of the sizes and the first items of a value, at a cost that does not grow with its size."""
     with suppress(Exception):  # A tensor may have no data.
-        return xxhash.xxh3_64_intdigest(repr(list(islice(_list_sample(value, 0), _MAX_ITEMS))).encode())
+        return xxhash.xxh3_64_intdigest(repr(list(islice(_list_sample(value, 0, skipped), _MAX_ITEMS))).encode())
     return 1
 
 
-def _list_sample(value: Any, depth: int) -> Iterator[object]:
+def _list_sample(value: Any, depth: int, skipped: Container[int]) -> Iterator[object]:
     kind = classify_type(type(value))
-    yield value if type(value) in (bool, int, float) else type(value).__name__
+    yield value if type(value) in (bool, int, float, range) else type(value).__name__
     if type(value) is str:  # It may be a whole corpus.
         yield () if find_credential(start := value[:_MAX_ITEMS]) else (len(value), start)
     elif kind in (Kind.TENSOR, Kind.ARRAY):
@@ -83,4 +91,4 @@ def _list_sample(value: Any, depth: int) -> Iterator[object]:
         attributes = read_attributes(value).items()
         public = (item for name, item in attributes if not (name.startswith("_") or has_secret_name([name])))
         for item in islice(list_values(value) if is_container else public, _MAX_SAMPLED_ITEMS):
-            yield from _list_sample(item, depth + 1)
+            yield from () if id(item) in skipped else _list_sample(item, depth + 1, skipped)

@@ -158,7 +158,6 @@ class StateTracker:
         """
         for carrier in self._carriers:
             carrier.find_changes(is_full=is_full, is_deep=is_deep)
-        self._untracked.find_changes(is_full=is_full, is_deep=is_deep)
 
     def _forget_unreachable(self) -> None:
         """Drop the initial tensors that the script has replaced, as in an average that is not in place."""

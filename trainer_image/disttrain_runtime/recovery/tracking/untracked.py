@@ -3,27 +3,22 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping
-from contextlib import suppress
 from typing import Any
 
 from torch import Tensor, nn
 
 from disttrain_runtime.recovery.tracking import kinds
-from disttrain_runtime.recovery.tracking.classes import is_buffer, is_remote, read_attributes
-from disttrain_runtime.recovery.tracking.contents import read_contents
-from disttrain_runtime.recovery.tracking.encoding import Encoder, EncodingError, read_native_state
+from disttrain_runtime.recovery.tracking.classes import has_native_state, is_buffer, is_remote, read_attributes
 from disttrain_runtime.recovery.tracking.graph import ObjectGraph
 from disttrain_runtime.recovery.tracking.hooks import HookWatcher
 from disttrain_runtime.recovery.tracking.kinds import Kind, classify
 from disttrain_runtime.recovery.tracking.roots import StateRoots, has_groups
 from disttrain_runtime.recovery.tracking.schedules import describe_schedule
-from disttrain_runtime.serialization.digests import compute_checksums, summarize_names
+from disttrain_runtime.serialization.digests import summarize_names
 from disttrain_runtime.torch_compat.ddp import list_hook_states
 
 LOST_SET_UP = _HOOKS, _PARAMETERS, _REPLACED = "the hooks of", "the added parameters", "the replacement of"
 """How the descriptions of `list_lost_set_up` begin. A state dict cannot restore these."""
-_LARGE_NATIVE_BYTES = 4 * 1024 * 1024
-"""A larger object of an extension module is read only for a save."""
 
 
 class UntrackedChanges:
@@ -40,9 +35,6 @@ class UntrackedChanges:
         self.hooks = HookWatcher({**wrappers, **graph.list_modules()}, parameters, roots.name_optimizers)
         self._weight_names = set() if roots.is_opaque else set(roots.list_weights())
         self._set_up = self._describe_set_up()
-        native = {path: value for path, value in graph.by_kind[Kind.FOREIGN].items() if kinds.is_native_object(value)}
-        self._native = {path: found for path, value in native.items() if (found := self._checksum_native(value))}
-        self._changed_native: set[str] = set()
 
     def _describe_set_up(self) -> dict[str, object]:
         """Return what a state dict does not hold of the client's optimizers and schedulers."""
@@ -73,20 +65,6 @@ class UntrackedChanges:
         trained = {id(p) for optimizer in optimizers for group in optimizer.param_groups for p in group["params"]}
         return [name for name, identity in added.items() if identity in trained]
 
-    def _checksum_native(self, value: object) -> tuple[int, str] | None:
-        """Return the size and a checksum of the state of an extension module's object, if that can be read."""
-        with suppress(EncodingError):
-            encoded = Encoder(self._graph, read_contents).encode("", read_native_state(value))
-            return encoded.nbytes, f"{hash(encoded.text)} {compute_checksums([encoded.tensors])}"
-        return None
-
-    def find_changes(self, *, is_full: bool, is_deep: bool) -> None:
-        """Compare the objects of extension modules. See `StateTracker.find_changes`."""
-        for path, (size, _) in self._native.items():
-            is_read = is_deep or (is_full and size <= _LARGE_NATIVE_BYTES)
-            if is_read and self._checksum_native(self._graph.objects[path]) != self._native[path]:
-                self._changed_native.add(path)
-
     def find_unreadable(self, changed: Mapping[str, Any], holders: Collection[str]) -> dict[str, object]:
         """Return, by the path of each library object that has changed, a part of it that cannot be written.
 
@@ -94,14 +72,14 @@ class UntrackedChanges:
             changed: The objects of libraries that have an entry as one of their attributes.
             holders: The paths of the holders that are carried.
         """
-        found = {path: self._graph.objects[path] for path in sorted(self._changed_native)}
+        found = {}
         for path, value in changed.items():
             for part in (value, *map(kinds.get_first_item, read_attributes(value).values())):
                 cls: type = type(part)
                 is_hidden = kinds.is_native_object(part) or is_remote(cls) or is_buffer(cls)
-                # A new part is encoded or reported as an entry, and one with a checksum is compared above.
+                # A new part is encoded or reported as an entry, and the comparison reads one that has a state.
                 name = self._graph.paths.get(id(part))
-                is_initial = name is not None and name not in self._native and name not in holders
+                is_initial = name is not None and not has_native_state(cls) and name not in holders
                 if is_hidden and is_initial and classify(value) is not Kind.RESOURCE:
                     found[path] = part
         return found

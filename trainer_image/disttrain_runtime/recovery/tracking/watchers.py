@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import operator
 import sys
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from itertools import chain, compress, repeat
 from typing import Any
 
@@ -124,15 +124,14 @@ class VariableWatcher:
         return changed
 
 
-def _select_version_reader(values: Iterable[Any]) -> Callable[[Any], int]:
-    is_plain = all(type(value) in _PLAIN_TENSORS and not value.is_inference() for value in values)
+def _select_version_reader(values: Collection[Any]) -> Callable[[Any], int]:
+    is_plain = _PLAIN_TENSORS.issuperset(map(type, values)) and not any(map(Tensor.is_inference, values))
     return get_version if is_plain else _read_version
 
 
 def read_versions(tensors: Collection[Tensor]) -> Iterator[int]:
     """Return how often each tensor has been written to, other than through `.data` or NumPy."""
-    is_plain = _PLAIN_TENSORS.issuperset(map(type, tensors)) and not any(map(Tensor.is_inference, tensors))
-    return map(get_version if is_plain else _read_version, tensors)
+    return map(_select_version_reader(tensors), tensors)
 
 
 def _read_version(value: Any) -> int:
