@@ -111,7 +111,7 @@ def get_table(value: object) -> dict[str, Any] | None:
 def read_attributes(value: object) -> dict[str, Any]:
     """Return the attributes of an object, including its slots, without running its code."""
     cls: type = type(value)
-    attributes = dict(get_table(value) or ())
+    attributes = dict(get_table(value) or {})
     for name in list_slots(cls):
         with suppress(AttributeError):  # It has not been assigned.
             attributes[name] = object.__getattribute__(value, name)

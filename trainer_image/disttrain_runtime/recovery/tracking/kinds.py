@@ -152,7 +152,8 @@ def _is_flat(value: object) -> bool:
 def list_items(container: Any) -> Iterator[Any]:
     """Return the items of a container, and those of a dict as pairs. No method of a subclass runs."""
     base = next(each for each in CONTAINERS if issubclass(type(container), each))
-    return iter(base.items(container) if issubclass(base, DICTS) else base.__iter__(container))
+    items: Iterable[Any] = base.items(container) if issubclass(base, DICTS) else base.__iter__(container)
+    return iter(items)
 
 
 def list_values(container: Any) -> Iterable[Any]:
