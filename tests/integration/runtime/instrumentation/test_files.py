@@ -20,6 +20,7 @@ from types import SimpleNamespace
 
 import numpy as np
 import pytest
+import xxhash
 
 from disttrain_contract import env
 from disttrain_runtime.instrumentation.files import calls, history, logs, watcher
@@ -654,6 +655,44 @@ def test_rows_that_were_not_committed_come_back(job, mode):
     script = DatabaseScript(CREATE, "insert into t values ({0}, 1, 2)", mode=mode, commit_every=6)
     script.recover(job)
     script.assert_undisturbed(job)
+
+
+@pytest.mark.parametrize("mode", ["delete", "wal"])
+@pytest.mark.parametrize(
+    "step",
+    [
+        "update t set a = a + {0}",
+        "insert into t values ({0}, 0); update t set a = a + 1",
+        "insert into t values ({0}, 0); delete from t where owner = {0} - 1",
+    ],
+    ids=["counter", "new rows", "last row"],
+)
+def test_uncommitted_change_of_a_committed_change_comes_back(job, step, mode):
+    set_up = f"{QUEUE}; insert or ignore into t (rowid, owner, a) values (9, 'own', 0)"
+    script = DatabaseScript(set_up, step, mode=mode, commit_every=2)
+    assert not job.run(script.save, 0, 3, script.set_up) and not job.run(script.save, 3, 6, script.set_up)
+    script.assert_undisturbed(job)
+
+
+def test_counter_returns_in_a_row_that_the_set_up_has_numbered_anew(job):
+    create = "create table if not exists t(id integer primary key autoincrement, a)"
+    DatabaseScript(f"{create}; delete from t; insert into t(a) values (0)", "update t set a = a + 1").recover(job)
+    assert [a for _, a in read_rows(job.out)] == [6] and job.seen.certain == job.seen.possible == []
+
+
+def test_removed_database_returns_twice_without_a_write_between(job):
+    script = DatabaseScript(QUEUE, ADD, removes_file=True)
+    assert not job.run(script.save, 0, 3, script.set_up) and not job.run(do_nothing, 3, 6, script.set_up)
+    assert not job.run(do_nothing, 6, 6, script.set_up) and not job.seen.certain
+    assert read_rows(job.out) == [("own", 1), ("own", 2), ("own", 3)]
+
+
+@pytest.mark.parametrize("step", ["update t set logins = logins + 1", "delete from t"])
+def test_state_has_no_plain_digest_of_a_password(job, step):
+    set_up = "create table if not exists t(password, logins); replace into t values ('hunter2', 0)"
+    script = DatabaseScript(set_up, step)
+    assert not job.run(script.save, 0, 3, script.set_up)
+    assert xxhash.xxh3_64_hexdigest(b"('hunter2', 0)") not in job.seen.states[3]
 
 
 def test_rows_of_other_programs_stay(job):

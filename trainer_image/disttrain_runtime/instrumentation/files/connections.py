@@ -63,7 +63,7 @@ class Connections:
         """Return whether the script has a transaction, and the database is locked for writing."""
         if any(each.in_transaction for each in self._list_usable()):
             try:
-                with self._open_own(0) as cursor:
+                with self.open_own(0) as cursor:
                     cursor.execute("begin immediate")
             except sys.modules["sqlite3"].OperationalError:
                 return True
@@ -76,7 +76,7 @@ class Connections:
         if busy and (is_for_writing or self.has_pending_writes()):
             manager = _borrow(max(busy, key=lambda each: each.total_changes))
         else:
-            manager = self._open_own(_WRITE_LOCK_SECONDS if is_for_writing else _LOCK_SECONDS)
+            manager = self.open_own(_WRITE_LOCK_SECONDS if is_for_writing else _LOCK_SECONDS)
         with manager as cursor:
             yield cursor
 
@@ -87,7 +87,8 @@ class Connections:
                 yield connection
 
     @contextmanager
-    def _open_own(self, timeout: float) -> Iterator[Any]:
+    def open_own(self, timeout: float) -> Iterator[Any]:
+        """Yield a cursor of a new connection, which sees only what has been committed."""
         # `connect` would count as an access of the script. The mode lets SQLite undo the transaction of a killed rank.
         uri = f"{Path(self._path).as_uri()}?mode=rw"
         connection = sys.modules["sqlite3"].Connection(uri, timeout=timeout, uri=True)

@@ -40,6 +40,8 @@ _BLOB = "\0"
 """The key of a blob in JSON. No column can have this name."""
 _OWN, _SET, _CLEARED = "own", "set", "cleared"
 """The kinds of write to a table: one outside a repeated set-up, any of a set-up, and one of those that removes rows."""
+_RESTORED = "restored"
+"""A write of an earlier start, which the restored state shows."""
 
 SavedDatabases = dict[str, dict[str, Any]]
 """For each database, the fields of a `_SavedTable` for each table that the rank writes."""
@@ -140,8 +142,13 @@ class Database:
         with _ignore_errors():
             found = self._read_tables({name for _, name in list(self._writes)})
             is_private, is_pending = self.connections.has_one_writer(), self.connections.has_pending_writes()
+            committed = {}
+            if is_private and is_pending:  # A failure takes the tables back to this version.
+                with _ignore_errors(), self.connections.open_own(0) as cursor:
+                    committed = tables.read_tables(cursor, found)
             return {
-                name: self._save_table(name, each, is_private, is_pending)._asdict() for name, each in found.items()
+                name: self._save_table(name, each, committed.get(name), is_private, is_pending)._asdict()
+                for name, each in found.items()
             }
         return None
 
@@ -149,13 +156,16 @@ class Database:
         with self.connections.open_cursor() as cursor:
             return tables.read_tables(cursor, names, {name for kind, name in list(self._writes) if kind == _CLEARED})
 
-    def _save_table(self, name: str, table: Table, is_private: bool, is_pending: bool) -> _SavedTable:
+    def _save_table(
+        self, name: str, table: Table, committed: Table | None, is_private: bool, is_pending: bool
+    ) -> _SavedTable:
         initial, text = [each.get(name, MISSING) for each in self._initial], ""
         if initial and all(each.rows is not None for each in (table, *initial)):
-            changes = [change for each in initial for change in tables.list_changes(each, table)]
+            versions = [committed, *initial] if committed and committed.rows is not None else initial
+            changes = [change for each in versions for change in tables.list_changes(each, table)]
             before, self._changed[name] = self._changed.get(name, set()), {change.key for change in changes}
             self._volatile.update([name] * (not is_private and not before <= self._changed[name]))
-            is_secret = not is_private or _has_credential(table, changes)
+            is_secret = not is_private or _has_credential([table, *versions], changes)
             text = _encode([table.schema, table.keys, tables.find_last_number(table), changes], is_secret=is_secret)
         outlines = [each.outline for each in initial if each.outline != table.outline]
         return _SavedTable(table.length, table.outline, outlines, text, is_pending, name in self._volatile)
@@ -170,6 +180,8 @@ class Database:
             saved, own, outcomes = {}, set(), [Outcome.NO_EVIDENCE]
         if self._is_removed and not (own or saved):
             return Outcome.LOST
+        # The next states need these tables too, even if this start has not written them yet.
+        self._writes.update((_RESTORED, name) for name, fields in saved.items() if fields)
         is_private = self.connections.has_one_writer()
         for name, fields in (dict.fromkeys(earlier.keys() - own - saved.keys()) | dict(saved)).items():
             is_pending = bool(fields and (fields.get("is_pending") or fields.get("committed")))
@@ -191,10 +203,11 @@ class Database:
 
     def _put_back_table(self, name: str, saved: _SavedTable, table: Table, before: Table, is_cleared: bool) -> Outcome:
         is_reset, is_exact = table.outline in saved.initial_outlines, True
+        is_private = not _is_encrypted(saved.changes)
         if table.rows is not None and (decoded := _decode(saved.changes)):
             schema, keys, last_number, items = decoded
             changes = [RowChange(tuple(key), *others) for key, *others in items]
-            changes = tables.follow_moved_rows(changes, table, last_number)
+            changes = tables.follow_moved_rows(changes, table, last_number, is_cleared and is_private)
         elif is_reset and before.length == saved.length and None not in (before.rows, table.rows):
             # A later job cannot decrypt the changes. It takes the last version if no lost step has added a row.
             schema, keys, changes = before.schema, before.keys, tables.list_changes(table, before)
@@ -203,7 +216,7 @@ class Database:
             return Outcome.LOST
         else:
             return Outcome.UNCHECKED if saved.is_pending else Outcome.NO_EVIDENCE
-        may_insert, is_private = is_cleared or saved.is_pending, not _is_encrypted(saved.changes)
+        may_insert = is_cleared or saved.is_pending
         undone = tables.select_undone(changes, table, may_insert=may_insert, is_private=is_private)
         if undone and saved.is_volatile and not (is_cleared and is_reset):
             return Outcome.UNCHECKED
@@ -237,13 +250,15 @@ def _convert(fields: Mapping[str, Any] | None, table: Table, before: Table) -> _
     return _SavedTable(len(rows), changes=text, is_pending=bool(fields["committed"]))
 
 
-def _has_credential(table: Table, changes: list[RowChange]) -> bool:
-    """The name of a value may be its column, or another text, as in a table of settings."""
-    values = chain.from_iterable(
-        (*each.key, *(each.old or {}).values(), *(each.new or {}).values()) for each in changes
-    )
+def _has_credential(versions: list[Table], changes: list[RowChange]) -> bool:
+    """The name of a value may be its column, or another text, as in a table of settings.
+
+    The values that have not changed count too, because a weak password could be guessed from the digest of its row.
+    """
+    rows = ((*each.key, *(table.rows or {}).get(each.key, ())) for each in changes for table in versions)
+    values = dict.fromkeys(chain.from_iterable(rows))
     texts = [each.decode("latin-1") if type(each) is bytes else each for each in values if type(each) in (str, bytes)]
-    names = chain(table.columns, islice(texts, _MAX_NAMES))
+    names = chain(*(table.columns for table in versions), islice(texts, _MAX_NAMES))
     return bool(texts and (find_credential("\n".join(texts)) or any(find_credential("x", name) for name in names)))
 
 

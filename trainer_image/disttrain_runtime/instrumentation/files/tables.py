@@ -81,11 +81,14 @@ def find_last_number(table: Table) -> int:
     return max((key[0] for key in table.rows or () if len(key) == 1 and type(key[0]) is int), default=0)
 
 
-def follow_moved_rows(changes: list[RowChange], table: Table, last_number: int) -> list[RowChange]:
-    """Return the changes with the present keys, because `replace` gives a row a number above `last_number`."""
+def follow_moved_rows(changes: list[RowChange], table: Table, last_number: int, is_refilled: bool) -> list[RowChange]:
+    """Return the changes with the present keys, because `replace` gives a row a number above `last_number`.
+
+    So does an insertion after a removal. `is_refilled` says whether the set-up has done that in a table of its own.
+    """
     rows = table.rows or {}
-    if table.keys != ["rowid"] and "unique" not in "".join(table.schema).lower():  # Only its key identifies a row.
-        return changes
+    if not (is_refilled or table.keys == ["rowid"] or "unique" in "".join(table.schema).lower()):
+        return changes  # Only its key identifies a row.
     moved = {_digest(row): key for key, row in rows.items() if type(key[0]) is int and key[0] > last_number}
     return [c._replace(key=moved.get(c.digest, c.key)) if c.new and c.key not in rows else c for c in changes]
 
