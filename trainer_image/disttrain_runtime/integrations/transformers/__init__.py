@@ -3,10 +3,11 @@
 `install` wraps `Trainer.train`. In a job, each call then runs in a `TrainingSession`, with hooks that are set on the
 trainer object for the duration of the call. Outside a job nothing changes.
 
-- `call`: progress, sync points, checkpoints and stops, through the parts of `Trainer` that all versions have.
+- `call`: sync points and stops, through the parts of `Trainer` that all versions have.
 - `epoch_call`: resumes a training loop that has the methods in `private_api`.
 - `event_call`: resumes any other loop through its callback events.
 - `parallel_call`: saves and loads a model that `from_pretrained` has sharded.
+- `resumer`, `writer`, `script_saves`, `progress`: a call's loads, its checkpoints, the script's saves and its reports.
 - `loop_state`, `data`, `roots`: the state of the loop, the data position, and where to look for other state.
 - `resize`: the batches of the original ranks, for a group of another size.
 - `live_state`: the weights, for a snapshot.

@@ -21,6 +21,7 @@ from disttrain_runtime.integrations.transformers import data, loss_scale, resize
 from disttrain_runtime.integrations.transformers.call import Method, TrainerCall
 from disttrain_runtime.integrations.transformers.data import Batching, EpochPosition
 from disttrain_runtime.integrations.transformers.loop_state import SavedLoop, StepPart
+from disttrain_runtime.integrations.transformers.progress import report_not_restored
 from disttrain_runtime.rank.checks import Check, Deviation
 from disttrain_runtime.recovery.checks.resize_proof import ResizeProof, list_script_buffers
 from disttrain_runtime.recovery.client import WeightReview, get_saved_world_size
@@ -92,26 +93,32 @@ class EpochTrainerCall(TrainerCall):
             batches_per_step=args.gradient_accumulation_steps,
             batches_per_epoch=batches_per_epoch,
         )
-        if self._saved is not None:
-            common = self._saved.common
+        if self._resumer.saved is not None:
+            common = self._resumer.saved.common
             self._loop.position = EpochPosition(**common["position"])
             old = Batching(**common["batching"])
             self._has_new_batching = replace(old, batches_per_epoch=batches_per_epoch) != self._loop.batching
-            is_kept = self._loop.global_batch is not None and self._loop.global_batch == self._saved.global_batch
+            is_kept = (
+                self._loop.global_batch is not None and self._loop.global_batch == self._resumer.saved.global_batch
+            )
             has_changed = self._has_new_batching and not is_kept
             self._loop.is_resized = common["is_resized"] or has_changed
             if self._has_new_batching:
                 self._loop.position = data.convert_position(self._loop.position, old, self._loop.batching)
-            if has_changed and not self._is_restored_result:
+            if has_changed and not self._resumer.is_restored_result:
                 # Other ranks may divide a stream or a loader of the script's own in any way.
-                is_same_group = get_saved_world_size(self._start) == args.world_size
+                is_same_group = get_saved_world_size(self._resumer.start) == args.world_size
                 is_same_order = is_same_group or not resize.find_obstacle(self._trainer, loader)
                 self._report_new_batching(
                     old.samples_per_batch * old.batches_per_step, samples_per_step, is_same_order=is_same_order
                 )
             if self._loop.is_resized:
                 max_steps, planned_epochs = data.plan_remaining_training(
-                    self._loop.position, self._loop.batching, self._start.step, args.max_steps, args.num_train_epochs
+                    self._loop.position,
+                    self._loop.batching,
+                    self._resumer.start.step,
+                    args.max_steps,
+                    args.num_train_epochs,
                 )
                 epochs = epochs if epochs == sys.maxsize else planned_epochs
             epochs = max(epochs, self._loop.position.epoch + 1)
@@ -122,10 +129,11 @@ class EpochTrainerCall(TrainerCall):
         if old_samples == new_samples and is_same_order:
             self._session.report_edit(REGROUPED)
             return
-        self._report_not_restored(
+        report_not_restored(
+            self._session,
             "the division of the data into batches",
-            f"a step had {old_samples} samples and has {new_samples} after step {self._start.step}, and training "
-            "continues at the same place in the data",
+            f"a step had {old_samples} samples and has {new_samples} after step {self._resumer.start.step}, and "
+            "training continues at the same place in the data",
             Check.DATA_POSITION,
             kind=Deviation.CHOSEN,  # Only a setting changes the batch, or a resize that a setting allows.
         )
@@ -133,12 +141,12 @@ class EpochTrainerCall(TrainerCall):
     def _plan_global_batch(self, loader: Any) -> None:
         """Scale the gradient accumulation if other ranks have begun the training, and report the possible sizes."""
         trainer, sizes = self._trainer, self._session.sizes
-        if self._is_restored_result:
+        if self._resumer.is_restored_result:
             return
-        batch = self._saved.global_batch if self._saved is not None else None
+        batch = self._resumer.saved.global_batch if self._resumer.saved is not None else None
         scaled = None
         obstacle = resize.find_obstacle(trainer, loader)
-        if batch is not None and sizes.is_scaled(batch, get_saved_world_size(self._start)):
+        if batch is not None and sizes.is_scaled(batch, get_saved_world_size(self._resumer.start)):
             if obstacle or resize.count_epoch_batches(loader, batch) != batch.epoch_batches:
                 sizes.refuse(obstacle or "the length of the dataset has changed", batch.world_size)
             resize.scale_trainer(self._changes, trainer, loader, batch)
@@ -148,12 +156,12 @@ class EpochTrainerCall(TrainerCall):
             scaled = batch
         else:
             # DeepSpeed's load fails with an error of its own.
-            if self._saved is not None and batch is None and not trainer.is_deepspeed_enabled:
-                sizes.check_unscaled(get_saved_world_size(self._start), obstacle or UNKNOWN_BATCH)
+            if self._resumer.saved is not None and batch is None and not trainer.is_deepspeed_enabled:
+                sizes.check_unscaled(get_saved_world_size(self._resumer.start), obstacle or UNKNOWN_BATCH)
             batch = None if obstacle else resize.describe_batch(trainer, loader)
         self._loop.global_batch = batch
-        if self._saved is not None:
-            self._proof.load(self._saved.common.get("updates", ""))
+        if self._resumer.saved is not None:
+            self._proof.load(self._resumer.saved.common.get("updates", ""))
         for name in _DERIVED_SETTINGS:
             own = getattr(trainer.args, name, None)
             if (kept := self._proof.keep_setting(name, own, scaled)) != own:
@@ -170,7 +178,7 @@ class EpochTrainerCall(TrainerCall):
     def _prepare_update(self, original: Method, *args: Any, **kwargs: Any) -> Any:
         self._scheduled_rate = get_scheduled_rate(self._trainer.lr_scheduler)
         self._rate = self._trainer.optimizer.param_groups[0]["lr"]
-        return self._record_grad_norm(original, *args, **kwargs)
+        return self._loop.record_grad_norm(original, *args, **kwargs)
 
     @override
     def _check_update(self, loss: Any) -> bool:
@@ -188,14 +196,14 @@ class EpochTrainerCall(TrainerCall):
 
     def _init_state(self, original: Method, *args: Any, **kwargs: Any) -> Any:
         position = original(*args, **kwargs)
-        if self._saved is not None:
-            vars(self._trainer.state).update(json.loads(self._saved.trainer_state))
+        if self._resumer.saved is not None:
+            vars(self._trainer.state).update(json.loads(self._resumer.saved.trainer_state))
             position = self._loop.position.epoch, self._loop.position.batches
         return position
 
     def _wrap_model(self, original: Method, *args: Any, **kwargs: Any) -> Any:
         trainer = self._trainer
-        with impose_bucket_layout(self._layout):
+        with impose_bucket_layout(self._loop.layout):
             result = original(*args, **kwargs)
         # In accelerate 1.16, an evaluation marks the model as prepared, so `prepare` later returns it unwrapped.
         is_wrapped = any(find_ddp(module) is not None for module in trainer.model_wrapped.modules())
@@ -207,14 +215,16 @@ class EpochTrainerCall(TrainerCall):
         return result
 
     def _evaluate(self, original: Method, *args: Any, **kwargs: Any) -> Any:
-        return original(*args, **kwargs) if self._saved is None else None  # `eval_on_start` has already happened.
+        return (
+            original(*args, **kwargs) if self._resumer.saved is None else None
+        )  # `eval_on_start` has already happened.
 
     def _run_epoch(self, original: Method, **loop: Any) -> None:
         trainer = self._trainer
         self._loop.loss = trainer._tr_loss
-        if self._saved is not None:
-            self._resume_epoch(self._saved, original, loop)
-        elif 0 < trainer.state.max_steps <= trainer.state.global_step == self._start.step:
+        if self._resumer.saved is not None:
+            self._resume_epoch(self._resumer.saved, original, loop)
+        elif 0 < trainer.state.max_steps <= trainer.state.global_step == self._resumer.start.step:
             trainer.control.should_training_stop = True  # The script resumes a run that has finished.
         else:
             is_resumed = loop["epoch"] == loop["epochs_trained"]
@@ -222,6 +232,10 @@ class EpochTrainerCall(TrainerCall):
             self._loop.start_epoch(EpochPosition(epoch=loop["epoch"], batches=batches))
             original(**loop)
         self._loop.is_epoch_ending = True
+
+    def _finish_before(self, original: Method, *args: Any, **kwargs: Any) -> Any:
+        self._finish()
+        return original(*args, **kwargs)
 
     @override
     def _load_rng_state(self, original: Method, checkpoint: str | None) -> None:
@@ -232,19 +246,19 @@ class EpochTrainerCall(TrainerCall):
     def _resume_epoch(self, saved: SavedLoop, run_epoch: Method, loop: dict[str, Any]) -> None:
         """Restore the state, complete the last step and run the rest of its epoch."""
         trainer = self._trainer
-        step_part = self._restore(saved)
-        if self._has_new_hyperparameters:
+        step_part = self._resumer.restore(saved)
+        if self._resumer.has_new_hyperparameters:
             self._proof.forget_updates()
         if self._has_new_batching and (batch := self._loop.global_batch) and batch == saved.global_batch:
             self._proof.begin_trial(
                 batch,
-                get_saved_world_size(self._start) or batch.world_size,
+                get_saved_world_size(self._resumer.start) or batch.world_size,
                 [trainer.lr_scheduler],
                 self._list_moving_weights,
                 begins_epoch=self._loop.position.batches >= self._loop.batching.batches_per_epoch,
             )
         batches = self._resume_data()
-        self._complete_step(saved, partial(self._log_save_evaluate, loop["start_time"]))
+        self._resumer.complete_step(saved, partial(self._resumer.log_save_evaluate, loop["start_time"]))
         position = self._loop.position
         is_over = position.batches >= self._loop.batching.batches_per_epoch
         if is_over or trainer.control.should_epoch_stop or trainer.control.should_training_stop:

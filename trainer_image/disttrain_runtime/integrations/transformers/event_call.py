@@ -26,6 +26,7 @@ from disttrain_runtime.integrations.transformers import data, private_api
 from disttrain_runtime.integrations.transformers.call import Method, TrainerCall
 from disttrain_runtime.integrations.transformers.data import Batching, EpochPosition
 from disttrain_runtime.integrations.transformers.loop_state import SavedLoop, StepPart
+from disttrain_runtime.integrations.transformers.progress import report_not_restored
 from disttrain_runtime.rank.checks import Check, Deviation
 from disttrain_runtime.recovery.client import FromSnapshot, Start, get_saved_world_size
 from disttrain_runtime.recovery.data.recorder import find_length
@@ -89,21 +90,21 @@ class EventTrainerCall(TrainerCall):
             *super()._list_patches(),
             _METHODS.apply_each(methods, owner=trainer),
             _ACCELERATOR.apply(self._wrap_model, owner=trainer.accelerator, name="prepare_model"),
-            _ACCELERATOR.apply(self._record_grad_norm, owner=trainer.accelerator, name="clip_grad_norm_"),
+            _ACCELERATOR.apply(self._loop.record_grad_norm, owner=trainer.accelerator, name="clip_grad_norm_"),
             _EPOCH_BEGIN.apply(self._on_epoch_begin, owner=trainer.callback_handler),
             _SKIP_BATCHES.apply(self._skip_batches),
         ]
 
     @override
     def _enter_loop(self, start: Start) -> Any:
-        if not self._is_restored_result:
+        if not self._resumer.is_restored_result:
             self._session.sizes.check_unscaled(get_saved_world_size(start), _OTHER_LOOP)
             self._session.sizes.report_obstacle(_OTHER_LOOP)
         try:
-            if self._saved is None or not isinstance(start, FromSnapshot):
+            if self._resumer.saved is None or not isinstance(start, FromSnapshot):
                 return super()._enter_loop(start)
             with tempfile.TemporaryDirectory(prefix="disttrain-") as directory:
-                Path(directory, "trainer_state.json").write_text(self._saved.trainer_state, encoding="utf-8")
+                Path(directory, "trainer_state.json").write_text(self._resumer.saved.trainer_state, encoding="utf-8")
                 return self._train_from(Path(directory))
         except _AlreadyFinished:
             return self._return_earlier_result()
@@ -128,7 +129,7 @@ class EventTrainerCall(TrainerCall):
     # Resuming
 
     def _wrap_model(self, original: Method, *args: Any, **kwargs: Any) -> Any:
-        with impose_bucket_layout(self._layout):
+        with impose_bucket_layout(self._loop.layout):
             return original(*args, **kwargs)
 
     @override
@@ -147,10 +148,10 @@ class EventTrainerCall(TrainerCall):
             epoch=epoch, batches=0 if trainer.args.ignore_data_skip else steps * accumulation
         )
         if self._has_resumed:
-            self._report_not_restored("the training state", "the Trainer has started its loop again", *Check)
+            report_not_restored(self._session, "the training state", "the Trainer has started its loop again", *Check)
             self._batches = None
-        elif self._saved is not None:
-            self._resume(self._saved, is_epoch_over=not steps)
+        elif self._resumer.saved is not None:
+            self._resume(self._resumer.saved, is_epoch_over=not steps)
         return trainer.control
 
     def _resume(self, saved: SavedLoop, *, is_epoch_over: bool) -> None:
@@ -158,14 +159,14 @@ class EventTrainerCall(TrainerCall):
         trainer = self._trainer
         loop = self._loop
         loop.position = EpochPosition(**saved.common["position"])
-        self._send_event("on_epoch_begin")
-        step_part = self._restore(saved)
+        self._loop.send_event("on_epoch_begin")
+        step_part = self._resumer.restore(saved)
         batches = None
         if not trainer.control.should_training_stop and self._check_position(saved):
             batches = data.resume_epoch(
                 self._session, loop.recorder, loop.loader, loop.position.epoch, skip_first_batches
             )
-        self._complete_step(saved, self._repeat_logging)
+        self._resumer.complete_step(saved, self._repeat_logging)
         if step_part < StepPart.EPOCH and (is_epoch_over or trainer.control.should_training_stop):
             trainer.control = trainer.callback_handler.on_epoch_end(trainer.args, trainer.state, trainer.control)
             self._repeat_logging()
@@ -204,19 +205,19 @@ class EventTrainerCall(TrainerCall):
         else:
             reason = "the Trainer assumes that all epochs had their full length"
             kind = Deviation.INCOMPLETE
-        self._report_not_restored("the data position", reason, Check.DATA_POSITION, kind=kind)
+        report_not_restored(self._session, "the data position", reason, Check.DATA_POSITION, kind=kind)
         return False
 
     def _repeat_logging(self) -> None:
         trainer = self._trainer
         if self._can_log:
-            self._log_save_evaluate(time.time())  # noqa: TID251
+            self._resumer.log_save_evaluate(time.time())  # noqa: TID251
         elif trainer.control.should_evaluate or trainer.control.should_save:
             state = f"the evaluation and the save after step {trainer.state.global_step}"
             kind = Deviation.REPORTING
             if trainer.args.metric_for_best_model:  # Early stopping, the schedule or the best model depends on it.
                 kind = Deviation.INCOMPLETE
-            self._report_not_restored(state, "this version of transformers cannot repeat them", kind=kind)
+            report_not_restored(self._session, state, "this version of transformers cannot repeat them", kind=kind)
 
     def _evaluate(self, original: Method, *args: Any, **kwargs: Any) -> Any:
         return None if self._skips_evaluation else original(*args, **kwargs)  # `eval_on_start` has already happened.
@@ -267,9 +268,9 @@ class EventTrainerCall(TrainerCall):
     def _on_step_begin(self, original: Method, *args: Any, **kwargs: Any) -> Any:
         state = self._trainer.state
         if (
-            self._has_finished
-            or self._is_restored_result
-            or 0 < state.max_steps <= state.global_step == self._start.step
+            self._loop.has_finished
+            or self._resumer.is_restored_result
+            or 0 < state.max_steps <= state.global_step == self._resumer.start.step
         ):
             raise _AlreadyFinished
         self._skips_evaluation = False

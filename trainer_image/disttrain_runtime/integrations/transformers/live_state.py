@@ -141,3 +141,10 @@ class LiveEngine(LiveState):
         if self._zero is None:
             raise RecoveryError(f"the snapshot cannot be loaded: {self._obstacle}")
         self._zero.load_state_dict(fit_buffers(list_buffers(self._zero.engine.module), weights, self._export))
+
+
+def make_live_state(trainer: Any) -> LiveState:
+    """Return the kind of state that fits the trainer's form of parallelism."""
+    if trainer.is_deepspeed_enabled:
+        return LiveEngine(trainer)
+    return LiveShard(trainer) if uses_fsdp2(trainer) or is_sharded_at_load(trainer) else LiveState(trainer)

@@ -151,6 +151,8 @@ class LoopState:
         describe_hyperparameters: Returns the result of `InitialHyperparameters.save`.
         is_exhausted: Whether the current epoch has no more batches.
         is_epoch_ending: Whether `on_epoch_end` has been sent for the current epoch.
+        saved_files: The record of the script's save, from the end of its writes to the end of its snapshot.
+        layout: DDP's buckets.
     """
 
     def __init__(self, trainer: Any, recorder: DataRecorder) -> None:
@@ -167,11 +169,32 @@ class LoopState:
         self.describe_hyperparameters: Callable[[], str] = str
         self.is_exhausted = False
         self.is_epoch_ending = False
+        self.is_in_step = self.is_script_saving = self.has_finished = False
+        self.saved_files: SavedFiles | None = None
+        self.layout: BucketLayout | None = None
 
     @property
     def loader(self) -> Any:
         """The training data loader."""
         return self._trainer.callback_handler.train_dataloader
+
+    @property
+    def step_part(self) -> StepPart:
+        """How far the current step has come."""
+        if self.is_epoch_ending:
+            return StepPart.EPOCH
+        return StepPart.STEP if self.is_script_saving else StepPart.CALLBACKS
+
+    def send_event(self, event: str) -> None:
+        """Call the callbacks without the hooks of the `TrainerCall`."""
+        trainer = self._trainer
+        handler = trainer.callback_handler
+        trainer.control = getattr(type(handler), event)(handler, trainer.args, trainer.state, trainer.control)
+
+    def record_grad_norm(self, original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        """Call a function that returns the norm of the gradients, and keep its result."""
+        self.grad_norm = original(*args, **kwargs)
+        return self.grad_norm
 
     def start_epoch(self, position: EpochPosition) -> None:
         """Record that the trainer is about to iterate over its loader, and skips to `position` by itself."""
@@ -180,16 +203,17 @@ class LoopState:
         self.is_epoch_ending = False
         self.recorder.start_epoch(self.loader, position.batches)
 
-    def capture_local(self, saved_files: SavedFiles | None) -> bytes:
+    def capture_local(self) -> bytes:
         """Return the state that differs between the ranks. This waits for the device."""
         sums = _SUMS.pack(float(self.loss), self._trainer.current_flos)
         return join_parts(
-            capture_rng(), self.recorder.capture(), sums, encode_record(saved_files) if saved_files else b""
+            capture_rng(), self.recorder.capture(), sums, encode_record(self.saved_files) if self.saved_files else b""
         )
 
-    def describe(self, step_part: StepPart) -> dict[str, Any]:
+    def describe(self) -> dict[str, Any]:
         """Return the state that is equal on all ranks and that the trainer's own checkpoint lacks."""
         trainer = self._trainer
+        step_part = self.step_part
         control = dict(vars(trainer.control))
         if step_part >= StepPart.STEP:
             control.update(should_log=False, should_evaluate=False)
