@@ -316,6 +316,19 @@ def test_object_that_the_script_keeps_changing_makes_the_state_incomplete(create
     assert (named, *recover(create, old)[1:]) == (lost, lost, [])
 
 
+@pytest.mark.parametrize(
+    ("create", "act"),
+    [
+        (lambda: [bits := np.random.PCG64(0), np.random.Generator(bits)], lambda v, _: v[1].random()),
+        (lambda: np.random.SeedSequence(0), lambda v, _: v.spawn(1)),
+    ],
+    ids=["bit generator", "seed sequence"],
+)
+def test_source_of_random_numbers_leaves_the_state_complete(create, act):
+    old, named = train(*change(create, act))
+    assert Deviation.INCOMPLETE not in [*named.values(), *recover(create, old)[1].values()]
+
+
 def test_object_that_each_step_replaces_leaves_the_state_complete():
     create, advance = assign(lambda x: hashlib.sha256(bytes(int(x))))
     old, named = train(create, advance)

@@ -23,6 +23,7 @@ from torch.utils.data import IterableDataset
 from disttrain_runtime.rank.checks import Deviation
 from disttrain_runtime.recovery.state import reading, samples
 from disttrain_runtime.recovery.state.bodies import Bodies
+from disttrain_runtime.recovery.state.carriers.base import classify_part
 from disttrain_runtime.recovery.state.places import PIPELINE, Place, Walk, serves_process
 from disttrain_runtime.recovery.state.reading import BODY, REDUCTION, Digester, UnreadableError
 from disttrain_runtime.recovery.tracking import plain
@@ -196,13 +197,14 @@ class Comparison:
             return _DATA_RULES[member.place.read]
         if member.is_new_data:  # The script may build it again on its way to the position.
             return _Rule.PREPARED
-        if _is_held_by_script(member):
+        is_random = classify_part(type(member.value)) is Deviation.RANDOM  # Its loss only changes the random numbers.
+        if _is_held_by_script(member) and not is_random:
             last, value = self._held.get(member.key, (digest, None))
             is_changing = value is member.value and last != digest
             self._held[member.key] = "" if is_changing else digest, member.value
             if is_changing:
                 return _Rule.STATE
-        if member.name == BODY and has_native_state(type(member.value)):
+        if member.name == BODY and has_native_state(type(member.value)) and not is_random:
             return _Rule.STATE
         if self._first.setdefault(member.key, digest) != digest:
             self._first[member.key] = ""
