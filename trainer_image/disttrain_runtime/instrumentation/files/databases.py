@@ -142,7 +142,7 @@ class Database:
         with _ignore_errors():
             found = self._read_tables({name for _, name in list(self._writes)})
             is_private, is_pending = self.connections.has_one_writer(), self.connections.has_pending_writes()
-            committed = {}
+            committed: dict[str, Table] = {}
             if is_private and is_pending:  # A failure takes the tables back to this version.
                 with _ignore_errors(), self.connections.open_own(0) as cursor:
                     committed = tables.read_tables(cursor, found)
