@@ -63,16 +63,16 @@ class SavingRank(TaskCheckpoints):
 
     def start_save(self, step: int, files: Mapping[str, CheckpointFile] | None = None, stall: float = 0.0) -> None:
         """Start saving files in the background. By default they have weights that all equal `step`."""
-        draft = self.open_call().draft_path(self.name_draft(step))
-        written = self.write_files(draft, files or capture(state_of(step)))
-        self.commit(draft, step, written=written.result, stalled_seconds=stall)
+        draft = self.open_call().draft_path(self.committer.name_draft(step))
+        written = self.writer.write_files(draft, files or capture(state_of(step)))
+        self.committer.commit(draft, step, written=written.result, stalled_seconds=stall)
 
     def save(
         self, step: int, files: Mapping[str, CheckpointFile] | None = None, stall: float = 0.0
     ) -> Checkpoint | CheckpointProblem:
         """Do as `start_save`, and wait for the outcome."""
         self.start_save(step, files, stall)
-        self.wait()
+        self.committer.wait()
         return self.events[-1]
 
 

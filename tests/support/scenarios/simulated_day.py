@@ -36,9 +36,9 @@ def simulate_day(folder: Path, *, has_default_interval: bool = True) -> list[flo
     while now < DAY_SECONDS:
         step += 1
         now += 1
-        if checkpoints.is_due(step) and (draft := checkpoints.create_draft(step)) is not None:
+        if checkpoints.is_due(step) and (draft := checkpoints.committer.create_draft(step)) is not None:
             saves.append(now)
             now += SAVE_SECONDS
-            checkpoints.commit(draft, step, stalled_seconds=SAVE_SECONDS)
-            checkpoints.wait()
+            checkpoints.committer.commit(draft, step, stalled_seconds=SAVE_SECONDS)
+            checkpoints.committer.wait()
     return saves

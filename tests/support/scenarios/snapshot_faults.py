@@ -247,16 +247,16 @@ class _Incarnation:
     def _train(self, group: LinkedGroup, steps: int) -> None:
         job, layout = self._job, self._job.layout
         runtime, memory = self._runtimes[group.rank], self._memories[group.rank]
-        checkpoints = Unused(
-            is_enabled=True, call_name="", call_number=0, settings={}, save_seconds=0, is_saving_best=False
-        )
+        checkpoints = Unused(is_enabled=True, call_name="", call_number=0, settings={})
+        checkpoints.committer, checkpoints.steps = Unused(save_seconds=0), Unused(is_saving_best=False)
+        checkpoints.writer = Unused()
 
         def save_checkpoint(_: object, request: Any) -> None:
             if self._killed.wait(SAVE_SECONDS[job.volume]):
                 raise PeerGoneError("the grace period has ended")
             group.barrier()
             if job.volume != "full" and group.is_rank_zero:
-                job.saved_step = checkpoints.committed_step = request.step
+                job.saved_step = checkpoints.committer.committed_step = request.step
 
         call = Unused(num_shards=layout.shards, obstacle="", device=torch.device("cpu"))
         record = PackedRecord({"record": {}}, {}, [], lambda: lambda: {"frozen": []})

@@ -43,6 +43,7 @@ ALLOWED = {
     "The object is the runtime's own": {
         "agent/command/controller.py": "connection.on_end",
         "checkpoint/join_shards.py": "reader.read_metadata",
+        "checkpoint/manager.py": "self.committer.deferred_claim",
         "integrations/transformers/epoch_call.py": "self._loop.describe_updates",
         "recovery/data/passes.py": "new._point new._skip",
     },

@@ -15,8 +15,9 @@ incarnations from committing. A job's directory on the volume looks like this:
     previous/after-step-*/        checkpoints that `resumeFromStep` has set aside (`chosen_step`)
     previous/before-<job UID>/    an earlier run, archived by a job that has started from step 0
 
-Start reading at `manager`, which schedules saves and commits them in a background thread (`drafts`, `commit`). It uses
-`store` to claim the directory, to find the newest usable checkpoint (`search`) and to copy commits to object storage
-(`remote`). It has a subclass for each format: `framework` for the files that a script's framework writes, and `task`
-for the runtime's own. Files that are equal in several checkpoints are stored once (`sharing`).
+Start reading at `manager`, which restores and schedules saves. Its `committer` commits them (`drafts`, `commit`) in the
+thread of its `writer`, and `saved_steps` knows which of them must stay. It uses `store` to claim the directory, to find
+the newest usable checkpoint (`search`) and to copy commits to object storage (`remote`). It has a subclass for each
+format: `framework` for the files that a script's framework writes, and `task` for the runtime's own. Files that are
+equal in several checkpoints are stored once (`sharing`).
 """

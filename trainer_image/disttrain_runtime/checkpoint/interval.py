@@ -5,6 +5,7 @@ Rank zero keeps a `FailureHistory` in the job's directory, and `CheckpointStore.
 
 from __future__ import annotations
 
+import logging
 import math
 from contextlib import suppress
 from dataclasses import asdict, dataclass, replace
@@ -12,6 +13,8 @@ from pathlib import Path
 
 from disttrain_contract import paths
 from disttrain_contract.formats import encode_versioned, parse_versioned
+
+logger = logging.getLogger(__name__)
 
 PRIOR_SECONDS = 4 * 3600.0
 PRIOR_FAILURES = 1 / 6
@@ -76,3 +79,51 @@ def write_history(job_dir: Path, history: FailureHistory) -> None:
         path.parent.mkdir(parents=True, exist_ok=True)
         path.with_suffix(".tmp").write_bytes(encode_versioned(asdict(history)))
         path.with_suffix(".tmp").replace(path)
+
+
+class IntervalTuner:
+    """Keeps the `history` of a job up to date. It does nothing without `job_dir`, or before `start`."""
+
+    def __init__(self, job_dir: Path | None) -> None:
+        self._job_dir = job_dir
+        self.history: FailureHistory | None = None
+        self._updated_at = 0.0
+        self._logged_interval = MIN_SECONDS
+
+    def start(self, job_uid: str, now: float, *, has_lost_state: bool) -> None:
+        """Record that training starts at the monotonic time `now`. See `read_history`."""
+        if self._job_dir is not None:
+            self._updated_at = now
+            self.history = read_history(self._job_dir, job_uid, has_lost_state=has_lost_state)
+            self.update(now)
+            self.write()
+
+    def write(self) -> None:
+        """Store the history on the volume."""
+        if self._job_dir is not None and (history := self.history) is not None:
+            write_history(self._job_dir, history)
+
+    def update(self, now: float, save_seconds: float = 0.0, *, is_training: bool = True) -> bool:
+        """Add the time trained and the duration of a new save, and return whether the job has a history."""
+        if (history := self.history) is None:
+            return False
+        history = replace(
+            history,
+            trained_seconds=history.trained_seconds + now - self._updated_at,
+            save_seconds=save_seconds or history.save_seconds,
+            is_training=is_training,
+        )
+        self.history = history
+        self._updated_at = now
+        interval = choose_interval(history)
+        if history.save_seconds and not math.isclose(interval, self._logged_interval, rel_tol=0.25):
+            self._logged_interval = interval
+            logger.info(
+                "saving every %.0f s, because a save takes %.2f s and a failure that needs a checkpoint is expected "
+                "every %.1f hours (%d so far)",
+                interval,
+                history.save_seconds,
+                history.seconds_between_failures / 3600,
+                history.failures,
+            )
+        return True

@@ -1,7 +1,7 @@
 """`CheckpointStore`: the operations that all checkpoint formats have in common.
 
 It claims the job's directory, finds the checkpoint to restore, decides when a save is due, uploads commits and reports
-them. `CheckpointManager` is its only client. Nothing here is collective. In a job without a volume, the job's
+them. Only `CheckpointManager` and its parts use it. Nothing here is collective. In a job without a volume, the job's
 directory is on the pod's own disk, and only uploads last.
 """
 
@@ -27,7 +27,7 @@ from disttrain_contract.state_source import StateSource
 from disttrain_runtime.checkpoint import chosen_step, script_saves, space, stored_snapshots
 from disttrain_runtime.checkpoint.commit import convert_os_errors, describe_os_error
 from disttrain_runtime.checkpoint.fence import Fence, FenceHolder
-from disttrain_runtime.checkpoint.interval import MAX_SAVE_FRACTION, FailureHistory, choose_interval
+from disttrain_runtime.checkpoint.interval import MAX_SAVE_FRACTION, IntervalTuner, choose_interval
 from disttrain_runtime.checkpoint.locks import file_lock
 from disttrain_runtime.checkpoint.manifest import (
     ExpectedCheckpoint,
@@ -96,7 +96,7 @@ class CheckpointStore:
         problem: Why the last save has failed, or None if it has not.
         last_save: When the last save began, or training started. The client sets it.
         save_seconds: How long training waited for the last save. The client sets it.
-        history: If the client sets it, the interval follows from it after a save or a recovery from memory.
+        tuner: If the client starts it, the interval follows from its history after a save or a recovery from memory.
         has_directory_per_pod: See `CheckpointConfig.has_directory_per_pod`.
         best_steps: The evaluated steps from best to worst, or None while they are unknown. The client sets it.
         chosen_step: The value of `resumeFromStep`, from `check_chosen_step` until `abandon_later_steps`.
@@ -127,7 +127,7 @@ class CheckpointStore:
         self.fence: Fence | None = None
         self.last_save = StepTime(0, 0.0)
         self.save_seconds = 0.0
-        self.history: FailureHistory | None = None
+        self.tuner = IntervalTuner(config.job_dir if checkpoint.has_default_interval else None)
         self.problem: CheckpointProblem | None = None
         self.has_directory_per_pod = checkpoint.has_directory_per_pod
         self._outlives_pod = checkpoint.directory_outlives_pod
@@ -440,9 +440,10 @@ class CheckpointStore:
         """Return whether `spec.checkpoint` asks for a save after `step`."""
         # After a failure that has lost the memory, only a commit refills the failure budget, so the first one is early.
         is_regular = self._is_from_memory or self._last_commit or self.problem
-        if self.history is not None and self.history.save_seconds and is_regular:
-            return PeriodicSchedule(every_seconds=choose_interval(self.history)).is_due(self.last_save, step, now)
-        seconds = self.history.save_seconds if self.history is not None else self.save_seconds
+        history = self.tuner.history
+        if history is not None and history.save_seconds and is_regular:
+            return PeriodicSchedule(every_seconds=choose_interval(history)).is_due(self.last_save, step, now)
+        seconds = history.save_seconds if history is not None else self.save_seconds
         return self._schedule.is_due(self.last_save, step, now, min_interval=seconds / MAX_SAVE_FRACTION)
 
     def report_save(self, event: Checkpoint | CheckpointProblem, call: str = "") -> None:

@@ -334,7 +334,7 @@ class TrainingSession:
         self._heartbeat.enter(Phase.SAVING)
         self._checkpoints.finish()
         self._heartbeat.enter(Phase.REPORTING)
-        has_no_result = self.group.is_rank_zero and self._checkpoints.committed_step != self.step
+        has_no_result = self.group.is_rank_zero and self._checkpoints.committer.committed_step != self.step
         # Otherwise the script goes on, and may need the memory.
         if not all(self.group.all_reduce_max([has_no_result, self._runtime.stop_requested])):
             self._snapshots.close()
@@ -364,7 +364,7 @@ class TrainingSession:
             raise TrainingStopped from None
         if is_peer_failure(error) and self._snapshots.latest is not None:
             with suppress(Exception):
-                self._checkpoints.wait_briefly(COMMIT_SECONDS)
+                self._checkpoints.committer.wait_briefly(COMMIT_SECONDS)
             runtime.exit_with_failure(error, step)
         if isinstance(error, WorkerError) or is_device_failure(error):  # A script may handle any other error.
             self._wait_for_writes()
@@ -392,7 +392,7 @@ class TrainingSession:
 
     def _wait_for_writes(self) -> None:
         with suppress(Exception):
-            self._checkpoints.wait_unless_hanging()
+            self._checkpoints.committer.wait_unless_hanging()
 
     # Restoring
 
@@ -608,7 +608,7 @@ class TrainingSession:
         The interval of the checkpoints and the plan of a stop depend on that duration.
         """
         if self.group.is_rank_zero:
-            self._checkpoints.backdate_draft(draft.path, seconds)
+            self._checkpoints.committer.backdate_draft(draft.path, seconds)
 
     def check_last_step(self, *, is_final: bool = True) -> None:
         """Look for damage after the last step. If `is_final`, a hook may have changed a single rank. Collective."""

@@ -180,7 +180,7 @@ class CallStatus:
 
     def _record_spike(self, spike: LossSpike | None) -> None:
         if spike is not None and self._group.is_rank_zero:
-            self._checkpoints.record_spike(spike)
+            self._checkpoints.steps.record_spike(spike)
 
     @property
     def is_report_pending(self) -> bool:
@@ -219,7 +219,7 @@ class CallStatus:
             self._loss = progress.loss if progress.loss is not None else self._loss
             self._record_spike(progress.loss_spike)
             if self._group.is_rank_zero:
-                progress = replace(progress, loss=self._loss, loss_spike=self._checkpoints.loss_spike)
+                progress = replace(progress, loss=self._loss, loss_spike=self._checkpoints.steps.loss_spike)
                 self._runtime.reporter.report_progress(progress, is_final=is_final)
 
         if waits:

@@ -15,7 +15,7 @@ import pytest
 pytest.importorskip("torch")
 
 from disttrain_contract.env import CheckpointConfig
-from disttrain_runtime.checkpoint.manager import CheckpointManager
+from disttrain_runtime.checkpoint.committer import Committer
 from support.harness.gloo_ranks import DEADLINE, Ranks, StepGate, wait_for_checkpoint
 from support.harness.hanging_disk import HangingDisk
 from support.scenarios.jobs import list_restores
@@ -55,7 +55,7 @@ def wait_for_idle_writer(ranks: Ranks) -> None:
         ranks.stacks()
         stacks = ranks.output()[offset:]
         # The main thread is printed last.
-        if " in rank_main" in stacks and f" in {CheckpointManager._commit.__name__}\n" not in stacks:
+        if " in rank_main" in stacks and f" in {Committer._commit.__name__}\n" not in stacks:
             return
         assert time.monotonic() < deadline, stacks
 

@@ -15,10 +15,10 @@ import torch
 from disttrain_contract.messages import Checkpoint, CheckpointProblem
 from disttrain_runtime.checkpoint.fence import LOCK, FenceHolder, read_holder
 from disttrain_runtime.checkpoint.interval import MAX_SAVE_FRACTION
-from disttrain_runtime.checkpoint.manager import SLOW_SAVE_SECONDS
 from disttrain_runtime.checkpoint.read_back import is_verified
 from disttrain_runtime.checkpoint.store import open_volume
 from disttrain_runtime.checkpoint.volume import REPLACING
+from disttrain_runtime.checkpoint.writer import SLOW_SAVE_SECONDS
 from disttrain_runtime.errors import FencedError, StorageError
 from disttrain_runtime.task.checkpoint.restore import verify
 from support.checkpoints import CheckpointDir, block_commits, capture
@@ -47,8 +47,8 @@ def test_save_does_not_block_training(job: CheckpointDir) -> None:
         rank.start_save(3)
         clock.now = 5.0
         assert not rank.is_due(4), "a slow disk lengthens the interval"
-        assert rank.is_saving(3) and rank.has_checkpoint(3) and not rank.events
-    assert rank.wait() and rank.is_due(4) and rank.committed_step == 3
+        assert rank.steps.is_saving(3) and rank.steps.has_checkpoint(3) and not rank.events
+    assert rank.committer.wait() and rank.is_due(4) and rank.committer.committed_step == 3
     (event,) = rank.events
     path = job.volume.path(3)
     assert isinstance(event, Checkpoint) and (event.step, event.incarnation, event.path) == (3, 1, str(path))
@@ -72,40 +72,42 @@ def test_overdue_save_is_reported_once_it_makes_no_progress(job: CheckpointDir) 
     rank = start_rank(job, clock=(clock := Clock()))
     counts = []
     with block_commits(job):
-        draft = job.volume.draft_path(rank.name_draft(1))
-        written = rank.write_files(draft, capture({"model": {"w": torch.ones(2**20)}}))
-        rank.commit(draft, 1, written=written.result)
+        draft = job.volume.draft_path(rank.committer.name_draft(1))
+        written = rank.writer.write_files(draft, capture({"model": {"w": torch.ones(2**20)}}))
+        rank.committer.commit(draft, 1, written=written.result)
         written.result()
         for _ in range(3):
             clock.now += SLOW_SAVE_SECONDS + 1
-            rank.poll()
+            rank.committer.poll()
             counts.append(len(rank.events))
     assert counts == [0, 1, 1]
-    assert rank.wait()
+    assert rank.committer.wait()
     problem, _ = rank.events
     assert isinstance(problem, CheckpointProblem) and (problem.step, problem.reason) == (1, "IOError")
 
 
 def test_save_may_take_three_times_as_long_as_the_last(job: CheckpointDir) -> None:
     rank = start_rank(job, clock=(clock := Clock()))
-    draft = job.volume.draft_path(rank.name_draft(1))
-    rank.backdate_draft(draft, SLOW_SAVE_SECONDS)
-    rank.commit(draft, 1, written=rank.write_files(draft, capture({"model": {"w": torch.ones(2)}})).result)
-    assert rank.wait()
-    rank.name_draft(2)
+    draft = job.volume.draft_path(rank.committer.name_draft(1))
+    rank.committer.backdate_draft(draft, SLOW_SAVE_SECONDS)
+    rank.committer.commit(
+        draft, 1, written=rank.writer.write_files(draft, capture({"model": {"w": torch.ones(2)}})).result
+    )
+    assert rank.committer.wait()
+    rank.committer.name_draft(2)
 
     clock.now = 2 * SLOW_SAVE_SECONDS
-    rank.poll()
+    rank.committer.poll()
     assert [type(event) for event in rank.events] == [Checkpoint]
     clock.now = 4 * SLOW_SAVE_SECONDS
-    rank.poll()
+    rank.committer.poll()
     assert [type(event) for event in rank.events] == [Checkpoint, CheckpointProblem]
 
 
 def test_retention_keeps_the_newest_and_the_best(job: CheckpointDir) -> None:
     rank = start_rank(job)
     for step in range(1, 6):
-        rank.protect_best([7, 2, 1], step)
+        rank.steps.protect_best([7, 2, 1], step)
         rank.save(step)
     assert job.volume.steps() == (5, 4, 2)
 
@@ -117,12 +119,12 @@ def test_full_volume_fails_one_save_and_frees_room(job: CheckpointDir, is_from_m
     rank = SavingRank(job, 2)
     with FULL.injected():
         rank.resume(4) if is_from_memory else rank.restore()
-        rank.protect_best([1], 4)
+        rank.steps.protect_best([1], 4)
         problem = rank.save(5)
     assert isinstance(problem, CheckpointProblem) and (problem.step, problem.reason) == (5, "DiskFull")
-    assert rank.committed_step != 5 and not rank.has_checkpoint(5)
+    assert rank.committer.committed_step != 5 and not rank.steps.has_checkpoint(5)
     assert list_names(job) == ["step-00000001", "step-00000003"]
-    assert isinstance(rank.save(6), Checkpoint) and rank.problem is None
+    assert isinstance(rank.save(6), Checkpoint) and rank.committer.problem is None
 
 
 def test_save_is_repeated_after_room_is_made(job: CheckpointDir) -> None:
@@ -145,7 +147,7 @@ def test_restart_from_memory_fences_the_old_rank_zero(job: CheckpointDir) -> Non
     old, new = start_rank(job), SavingRank(job, 2)
     old.save(1)
     new.resume(2)
-    new.wait()
+    new.committer.wait()
     with pytest.raises(FencedError, match="start 1 of job uid uid was overtaken"):
         old.save(3)
     assert list_names(job) == ["step-00000001"]
@@ -162,7 +164,7 @@ def test_overtaken_rank_changes_nothing(job: CheckpointDir, newer: FenceHolder) 
     rank = SavingRank(job, 2)
     rank.resume(1)
     with pytest.raises(FencedError, match="start 2 .* was overtaken"):
-        rank.wait()
+        rank.committer.wait()
     assert draft.exists() and read_holder(job.volume.job_dir) == newer
 
 
@@ -171,7 +173,7 @@ def test_restart_from_memory_cleans_up_an_interrupted_commit(job: CheckpointDir)
     job.volume.create_draft(1)
     rank = SavingRank(job, 2)
     rank.resume(2)
-    rank.wait()
+    rank.committer.wait()
     assert list_names(job) == ["step-00000001"]
 
 

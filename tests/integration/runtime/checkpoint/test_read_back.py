@@ -66,7 +66,7 @@ def test_failed_read_back_is_reported(job: CheckpointDir, monkeypatch: pytest.Mo
     assert isinstance(problem, CheckpointProblem)
     assert (problem.step, problem.reason) == (3, "NotVerified")
     assert "model.safetensors does not match its digest" in problem.message
-    assert (rank.committed_step, job.volume.steps()) == (2, (2,))
+    assert (rank.committer.committed_step, job.volume.steps()) == (2, (2,))
     assert isinstance(rank.save(4), Checkpoint)
     assert job.volume.steps() == (4,)
 

@@ -44,7 +44,7 @@ def trainer(job: CheckpointDir) -> Iterator[TaskTrainer]:
 
 def save_best(trainer: TaskTrainer, *ranking: int) -> None:
     trainer._session.end_step(ranking[0])
-    trainer._state.checkpoints.protect_best(ranking, ranking[0])
+    trainer._state.checkpoints.steps.protect_best(ranking, ranking[0])
     trainer._session.save(SaveReason.BEST)
 
 
@@ -57,7 +57,7 @@ def test_best_evaluation_waits_for_slow_disk(job: CheckpointDir, trainer: TaskTr
         for parameter in trainer.strategy.replicated_tensors():
             parameter.data.add_(1.0)
         save_best(trainer, 2, 1)
-        trainer._state.checkpoints.wait()
+        trainer._state.checkpoints.committer.wait()
     assert job.volume.steps() == (2, 1)
     torch.testing.assert_close(load_file(job.volume.path(1) / "model.safetensors"), before, rtol=0, atol=0)
 
@@ -70,8 +70,8 @@ def test_best_evaluation_skips_hanging_disk(
         save_best(trainer, 1)
         save_best(trainer, 2, 1)
         assert "the best evaluation so far has no checkpoint" in caplog.messages[-1]
-    trainer._state.checkpoints.wait()
+    trainer._state.checkpoints.committer.wait()
     save_best(trainer, 3, 2, 1)
-    trainer._state.checkpoints.wait()
+    trainer._state.checkpoints.committer.wait()
     assert job.volume.steps() == (3, 1)
-    assert [step for step in (1, 2, 3) if trainer._state.checkpoints.has_checkpoint(step)] == [1, 3]
+    assert [step for step in (1, 2, 3) if trainer._state.checkpoints.steps.has_checkpoint(step)] == [1, 3]

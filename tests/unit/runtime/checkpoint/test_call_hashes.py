@@ -40,9 +40,9 @@ def begin(folder: Path, uid: str, settings: dict[str, str]) -> FrameworkCheckpoi
 def train(folder: Path, uid: str, settings: dict[str, str]) -> None:
     checkpoints = begin(folder, uid, settings)
     checkpoints.restore()
-    (draft := checkpoints.create_draft(10)).joinpath("weights").write_text("1")
-    checkpoints.commit(draft, 10)
-    assert checkpoints.wait()
+    (draft := checkpoints.committer.create_draft(10)).joinpath("weights").write_text("1")
+    checkpoints.committer.commit(draft, 10)
+    assert checkpoints.committer.wait()
 
 
 def test_hashes_differ_between_jobs_and_open_only_for_their_values() -> None:

@@ -58,6 +58,7 @@ class Rank(FrameworkCheckpoints):
         rank=0,
         args=(),
         script_limit=None,
+        clock=time.monotonic,
         **checkpoint,
     ):
         self.events = Events()
@@ -67,16 +68,16 @@ class Rank(FrameworkCheckpoints):
             run=RunConfig(command=("train.py",), args=args, checkpoint=CheckpointConfig(**checkpoint)),
             job_dir=folder / "job",
         )
-        super().__init__(config, self.events)
+        super().__init__(config, self.events, clock)
         self.begin_call(call, script_limit)
         self.join(config)
 
     def save(self, step, text="weights", **options):
-        draft = self.create_draft(step)
+        draft = self.committer.create_draft(step)
         (draft / "shards").mkdir()
         (draft / "shards/.metadata").write_text(text)
-        self.commit(draft, step, **options)
-        assert self.wait()
+        self.committer.commit(draft, step, **options)
+        assert self.committer.wait()
         return Path(self.events.last(Checkpoint).path)
 
 
@@ -91,7 +92,7 @@ def test_skips_damaged_and_torn_checkpoints(tmp_path):
     paths = [first.save(step) for step in (10, 20, 30)]
     (paths[2] / "shards/.metadata").unlink()
     (paths[1] / "shards/.metadata").write_text("WEIGHTS")
-    first.create_draft(40)
+    first.committer.create_draft(40)
 
     second = Rank(tmp_path, incarnation=2)
     found = second.restore(tmp_path / "out/checkpoint-40")
@@ -298,7 +299,7 @@ def test_older_incarnation_cannot_commit(tmp_path):
     old = start(tmp_path)
     new = Rank(tmp_path, incarnation=2)
     new.resume(5)
-    new.wait()
+    new.committer.wait()
     with pytest.raises(FencedError):
         old.save(10)
     assert not list(tmp_path.glob("job/checkpoints/*/step-*"))
@@ -329,11 +330,11 @@ def test_cadence_counts_from_the_restored_step(tmp_path):
 
 def test_backdated_draft_counts_as_longer_save(tmp_path):
     rank = start(tmp_path)
-    draft = rank.create_draft(1)
-    rank.backdate_draft(draft, 3600)
-    rank.commit(draft, 1)
-    assert rank.wait()
-    assert rank.save_seconds >= 3600
+    draft = rank.committer.create_draft(1)
+    rank.committer.backdate_draft(draft, 3600)
+    rank.committer.commit(draft, 1)
+    assert rank.committer.wait()
+    assert rank.committer.save_seconds >= 3600
 
 
 @pytest.mark.parametrize(("is_default", "expected"), [(True, [1176, 1176, 445, 445]), (False, [80] * 4)])
@@ -341,13 +342,14 @@ def test_default_interval_follows_failures_that_need_a_checkpoint(tmp_path, is_d
     write_history(tmp_path / "job", FailureHistory(job_uid="a", save_seconds=8))
     intervals = []
     for incarnation, cause in enumerate(["start", "memory", "checkpoint", "stop"], 1):
-        rank = Rank(tmp_path, incarnation=incarnation, every_seconds=60, has_default_interval=is_default)
-        rank._clock = lambda: 0.0
+        rank = Rank(
+            tmp_path, incarnation=incarnation, every_seconds=60, has_default_interval=is_default, clock=lambda: 0.0
+        )
         if cause == "memory":
             rank.resume(1, schedule=(0, 0.0))
         else:
             rank.restore()
-        rank.wait()
+        rank.committer.wait()
         first = 1176 if cause == "memory" else 80  # Otherwise the first checkpoint is early.
         assert next(now for now in range(2000) if rank._store.is_due(9, now)) == (first if is_default else 60)
         rank.save(incarnation, stalled_seconds=8)
@@ -370,15 +372,15 @@ def test_save_is_due_after_a_failed_mkdir(tmp_path, monkeypatch):
     rank = start(tmp_path, every_seconds=60)
     with monkeypatch.context() as patch:
         patch.setattr(Path, "mkdir", fail)
-        assert rank.create_draft(1) is None
+        assert rank.committer.create_draft(1) is None
     rank._clock = lambda: time.monotonic() + 61
-    assert rank.is_due(2) and not rank.is_committing
+    assert rank.is_due(2) and not rank.committer.is_committing
 
 
 def test_failed_save_is_reported(tmp_path):
     rank = start(tmp_path)
-    rank.commit(rank.create_draft(10), 10, source=tmp_path / "missing")
-    assert not rank.wait()
+    rank.committer.commit(rank.committer.create_draft(10), 10, source=tmp_path / "missing")
+    assert not rank.committer.wait()
     assert rank.events.last(CheckpointProblem).step == 10
     assert Rank(tmp_path).restore().path is None
 
@@ -389,8 +391,10 @@ def test_upload_ignores_the_response_to_an_abandoned_one(tmp_path):
     shard = bytes(SMALL_FILE_BYTES + 1)
     (tmp_path / "shard").write_bytes(shard)
     entry = FileEntry("shard", len(shard), hashlib.sha256(shard).hexdigest())
-    assert rank.upload_files(tmp_path, 10, [entry]).poll(0) is None
-    assert "lost is missing" in rank.upload_files(tmp_path, 20, [replace(entry, name="lost")]).poll(60).message
+    assert rank.committer.upload_files(tmp_path, 10, [entry]).poll(0) is None
+    assert (
+        "lost is missing" in rank.committer.upload_files(tmp_path, 20, [replace(entry, name="lost")]).poll(60).message
+    )
 
 
 def test_restores_from_remote_storage(tmp_path):
@@ -499,12 +503,12 @@ def test_age_of_a_call_counts_from_its_first_start(tmp_path, monkeypatch):
 
 def test_calls_share_one_wait_for_the_volume(tmp_path):
     rank = start(tmp_path)
-    deadline = rank.choose_result_deadline()
+    deadline = rank.committer.choose_result_deadline()
     rank.begin_call(CALL)
     rank.restore()
-    assert rank.choose_result_deadline() == deadline
+    assert rank.committer.choose_result_deadline() == deadline
     rank.save(10)
-    assert rank.choose_result_deadline() > deadline
+    assert rank.committer.choose_result_deadline() > deadline
 
 
 def test_next_program_with_other_settings_does_not_continue_a_failed_one(tmp_path):
@@ -557,7 +561,7 @@ def test_job_fails_if_every_checkpoint_is_rejected(tmp_path, has_remote):
 def test_script_limit_waits_for_verification(tmp_path):
     rank = start(tmp_path, script_limit=1)
     first = rank.save(10)
-    rank._verifier.paused_until = float("inf")
+    rank.committer.verifier.paused_until = float("inf")
     rank.save(20, "w" * ALWAYS_VERIFY_BYTES)
     assert first.exists()
     last = rank.save(30)
@@ -570,7 +574,7 @@ def test_failed_upload_does_not_discard_unsaved_result(tmp_path):
     shutil.rmtree(tmp_path / "bucket")
     (tmp_path / "bucket").touch()
     rank.save(10)
-    rank.abandon(rank.create_draft(20), 20, "no room")
+    rank.committer.abandon(rank.committer.create_draft(20), 20, "no room")
     assert not rank.finish()
     assert rank.events.last(RemoteCopy).reason
     rank.begin_call(CALL)  # This stops the mirror process.
@@ -580,32 +584,32 @@ def test_restart_from_memory_continues_schedule(tmp_path):
     old = start(tmp_path, every_steps=10)
     old.save(10)
     new = Rank(tmp_path, incarnation=2, every_steps=10)
-    new.resume(25, schedule=old.export_schedule())
+    new.resume(25, schedule=old.committer.export_schedule())
     assert new.is_due(26)
 
     timed = Rank(tmp_path, incarnation=3, every_seconds=3600)
     timed.resume(12)
-    timed.wait()
+    timed.committer.wait()
     assert timed.is_due(13)
-    timed.resume(12, schedule=old.export_schedule())
-    timed.wait()
+    timed.resume(12, schedule=old.committer.export_schedule())
+    timed.committer.wait()
     assert not timed.is_due(13)
     timed.resume(12, schedule=(10, 3601))
-    timed.wait()
+    timed.committer.wait()
     assert timed.is_due(13)
 
 
 def test_unfinished_save_has_no_schedule(tmp_path):
     rank = start(tmp_path)
-    draft = rank.create_draft(10)
-    assert rank.export_schedule() is None
-    rank.abandon(draft, 10, "the disk has failed")
-    assert rank.export_schedule() is None
+    draft = rank.committer.create_draft(10)
+    assert rank.committer.export_schedule() is None
+    rank.committer.abandon(draft, 10, "the disk has failed")
+    assert rank.committer.export_schedule() is None
 
 
 def record_spike(rank, step):
-    rank.record_spike(LossSpike(step=step, loss=9.0, recent_maximum=1.0))
-    return rank.loss_spike.checkpoint_step
+    rank.steps.record_spike(LossSpike(step=step, loss=9.0, recent_maximum=1.0))
+    return rank.steps.loss_spike.checkpoint_step
 
 
 @pytest.mark.parametrize("limit", [{"keep": 1}, {"script_limit": 1}])
@@ -638,9 +642,9 @@ def test_chosen_step_applies_once(tmp_path, monkeypatch):
     with monkeypatch.context() as patch, pytest.raises(ZeroDivisionError):
         patch.setattr(chosen_step, "write_marker", lambda *_: 1 / 0)
         start(tmp_path, **changed)
-    assert start(tmp_path, incarnation=2, **changed).committed_step == 10
+    assert start(tmp_path, incarnation=2, **changed).committer.committed_step == 10
     start(tmp_path, incarnation=3, **changed).save(15)
-    assert start(tmp_path, incarnation=4, **changed).committed_step == 15
+    assert start(tmp_path, incarnation=4, **changed).committer.committed_step == 15
     moved = sorted(path.name for path in (tmp_path / "job/previous/after-step-10-b").iterdir())
     assert moved == ["snapshot-00000025-x", "step-00000020", "step-00000030"]
 
@@ -658,7 +662,7 @@ def test_unusable_chosen_step_changes_nothing(tmp_path):
     ]:
         with pytest.raises(EntrypointError, match=message):
             Rank(tmp_path, uid=message, call=call, resume_from_step=step).restore(own_step=own_step)
-    assert start(tmp_path, uid="c").committed_step == 30
+    assert start(tmp_path, uid="c").committer.committed_step == 30
     start(tmp_path, uid="d", call=replace(CALL, model="other")).save(10)
     with pytest.raises(EntrypointError, match="2 training calls"):
         start(tmp_path, uid="e", resume_from_step=10)
@@ -680,7 +684,7 @@ def test_bucket_keeps_spike_and_abandoned_steps(tmp_path, monkeypatch, is_remote
 
     first = start_pod("a", 1, 10)
     record_spike(first, 15)
-    first.poll()
+    first.committer.poll()
     first.finish()
     start_pod("a", 2, 20, 30)
     assert start_pod("b", 1, 12, resume_from_step=10).events.last(Restore).step == 10

@@ -98,9 +98,9 @@ class FrameworkCheckpoints(CheckpointManager):
         """
         self._script_limit = script_limit
         self._exhausted_step = -1
-        self.wait()
+        self.committer.wait()
         self._store.stop_uploads()
-        self._store.protect_script_saves(self._make_room_after_commits)
+        self._store.protect_script_saves(self.writer.make_room_after_commits)
         identity = replace(identity, output_dir=restore_job_path(identity.output_dir, os.environ))
         arguments = [restore_job_path(word, os.environ) for word in sys.argv]
         if self._store.has_directory_per_pod:  # In a local run, each pod has another path.
@@ -112,10 +112,10 @@ class FrameworkCheckpoints(CheckpointManager):
                 program=hash_description(arguments),
                 program_without_times=hash_without_times(arguments),
                 job_uid=self._store.holder.job_uid,
-                world_size=self._config.rank_info.world_size,
-                revision=self._config.identity.revision,
-                command=hash_description([self._config.run.command, self._config.run.args]),
-                run=digest_run(self._config.identity.record),
+                world_size=self.config.rank_info.world_size,
+                revision=self.config.identity.revision,
+                command=hash_description([self.config.run.command, self.config.run.args]),
+                run=digest_run(self.config.identity.record),
                 began_at=_read_time(),
             )
         )
@@ -139,27 +139,27 @@ class FrameworkCheckpoints(CheckpointManager):
         else:
             self._check_record(volume, recorded)
             self._calls[-1] = replace(self._calls[-1], began_at=recorded.began_at)
-        self._volume = volume
+        self.volume = volume
         volume.create()
         sync_directory(root.checkpoints)
         volume.recover_replaced()
         result, message = self._store.find(
             volume, self._expected, verify_checkpoint, partial(self._verify_download, [])
         )
-        self._rejected = result.rejected
-        self._latest.pop(volume.call, None)
+        self.steps.rejected = result.rejected
+        self.steps.latest.pop(volume.call, None)
         skipped = [*_describe_torn_drafts(volume, message.step), *result.skipped]
         if self._store.chosen_step is not None:  # The script may name one of its own saves of the abandoned steps.
             named = None
-        if named is not None and self._config.run.checkpoint.resume == ResumePolicy.NEVER:
-            job_dir = Path(str(volume.job_dir).removesuffix(self._config.run.stage))
+        if named is not None and self.config.run.checkpoint.resume == ResumePolicy.NEVER:
+            job_dir = Path(str(volume.job_dir).removesuffix(self.config.run.stage))
             if is_earlier_save(job_dir, fence.holder.job_uid, named):
                 logger.info("%s is not loaded, because an earlier job has saved it and this one starts fresh", named)
                 named = None
         first = _choose_first_start(recorded, named, fence.holder.job_uid, allow_changes=self._allows_changes)
         if result.verified is not None:
             start = self._make_starting_point(volume, result.verified)
-            self._latest[volume.call] = start.step
+            self.steps.latest[volume.call] = start.step
         elif named is None and first is not None and not first.exists():
             raise EntrypointError(
                 f"this training call first started from {first}, which no longer exists, and it has no verified "
@@ -185,12 +185,12 @@ class FrameworkCheckpoints(CheckpointManager):
         call = self._calls[-1]
         if call.identity.entry is None:  # Only a loop can become a call without being meant to train.
             return False
-        if has_later_call or self._config.job_dir is None:
+        if has_later_call or self.config.job_dir is None:
             return has_later_call
         with suppress(OSError):
             return any(
                 record.position > call.position and record.program_without_times == call.program_without_times
-                for record in read_call_records(self._config.job_dir, self._hashes).values()
+                for record in read_call_records(self.config.job_dir, self._hashes).values()
             )
         return False
 
@@ -199,7 +199,7 @@ class FrameworkCheckpoints(CheckpointManager):
         super()._report_restore(replace(restore, training=identify_training(sys.argv, restore.call)))
 
     @override
-    def _describe_checkpoint(self, manifest: Manifest, *, is_finished: bool) -> Callable[[Path], Manifest]:
+    def describe_checkpoint(self, manifest: Manifest, *, is_finished: bool) -> Callable[[Path], Manifest]:
         record = replace(self._calls[-1], is_finished=is_finished)
 
         def describe(draft: Path) -> Manifest:
@@ -209,12 +209,12 @@ class FrameworkCheckpoints(CheckpointManager):
         return describe
 
     @override
-    def _record_commit(self, volume: Volume, fence: Fence, step: int, *, is_finished: bool) -> None:
+    def record_commit(self, volume: Volume, fence: Fence, step: int, *, is_finished: bool) -> None:
         if is_finished:
             with fence.locked():
                 replace_file(volume.checkpoints / CALL_RECORD, encode_call(replace(self._calls[-1], is_finished=True)))
-        if self._script_limit and self._config.run.checkpoint.keep == DEFAULT_KEEP:
-            list(space.delete_older(volume, fence, step, self._verifier, keep=self._script_limit))
+        if self._script_limit and self.config.run.checkpoint.keep == DEFAULT_KEEP:
+            list(space.delete_older(volume, fence, step, self.committer.verifier, keep=self._script_limit))
 
     @override
     def mark_exhausted(self) -> None:
@@ -224,12 +224,12 @@ class FrameworkCheckpoints(CheckpointManager):
     def finish(self, *, is_result: bool = True) -> bool:
         is_saved = super().finish(is_result=is_result)
         call = self._calls[-1]
-        if self.committed_step == self._exhausted_step:  # The loop has gained no step, but it may in a later job.
+        if self.committer.committed_step == self._exhausted_step:  # The loop gained no step, but may in a later job.
             call = replace(call, is_exhausted=True)
-        if is_result and call.identity.entry is not None and self._volume and (fence := self._store.fence):
+        if is_result and call.identity.entry is not None and self.volume and (fence := self._store.fence):
             # A loop that has no saved result must not be taken for a later one that is at its position in a restart.
             with suppress(OSError), fence.locked():
-                replace_file(self._volume.checkpoints / CALL_RECORD, encode_call(replace(call, is_finished=True)))
+                replace_file(self.volume.checkpoints / CALL_RECORD, encode_call(replace(call, is_finished=True)))
         return is_saved
 
     @override
@@ -241,11 +241,11 @@ class FrameworkCheckpoints(CheckpointManager):
         if by_position:
             identity = replace(identity, settings={}, output_dir="", data=0)
         loop = call.identity.entry.loop if call.identity.entry is not None else ""
-        return f"{self._config.run.stage} {call.position} {identity}{loop} {call.program_without_times}"
+        return f"{self.config.run.stage} {call.position} {identity}{loop} {call.program_without_times}"
 
     @override
     def describe_misfit(self, *, has_other_snapshot: bool) -> str:
-        if self._config.job_dir is None:
+        if self.config.job_dir is None:
             return ""
         own, _ = self._locate_call()
         if _has_state(own):
@@ -266,8 +266,8 @@ class FrameworkCheckpoints(CheckpointManager):
 
     def must_keep_calls(self) -> bool:
         """Return whether `abandon_calls` would lose too much training. Without a volume, a stop would keep nothing."""
-        self.wait()
-        job_dir = self._config.job_dir
+        self.committer.wait()
+        job_dir = self.config.job_dir
         return job_dir is not None and self._is_too_costly(self.call_name, read_call_records(job_dir, self._hashes))
 
     def _is_too_costly(self, name: str, records: Mapping[str, CallRecord]) -> bool:
@@ -286,8 +286,8 @@ class FrameworkCheckpoints(CheckpointManager):
 
     def abandon_calls(self) -> None:
         """Keep later starts from using the state of the current call and of those after it. Rank zero only."""
-        self.wait()
-        if (job_dir := self._config.job_dir) is not None and (fence := self._store.fence) is not None:
+        self.committer.wait()
+        if (job_dir := self.config.job_dir) is not None and (fence := self._store.fence) is not None:
             records = read_call_records(job_dir, self._hashes)
             self._abandon(fence, {name: records[name] for name in self._list_given_up(self.call_name, records)})
 
@@ -316,22 +316,22 @@ class FrameworkCheckpoints(CheckpointManager):
     @override
     def open_call(self) -> Volume:
         # A rank that has not restored looks the directory up on its first save.
-        if self._volume is None:
+        if self.volume is None:
             volume, recorded = self._locate_call()
             volume.create()
             if recorded is not None:
                 self._calls[-1] = replace(self._calls[-1], start=recorded.start, began_at=recorded.began_at)
-            self._volume = volume
-        return self._volume
+            self.volume = volume
+        return self.volume
 
     def _locate_call(self) -> tuple[Volume, CallRecord | None]:
-        assert self._config.job_dir is not None
-        records = read_call_records(self._config.job_dir, self._hashes, self._store.chosen_step)
+        assert self.config.job_dir is not None
+        records = read_call_records(self.config.job_dir, self._hashes, self._store.chosen_step)
         if self._used is None:
             self._used = find_used_directories(self._calls[0], records)
         name = choose_directories(self._calls, records, allow_changes=self._allows_changes, used=self._used)[-1]
         name = self.call_name or name
-        return Volume(self._config.job_dir, name), records.get(name)
+        return Volume(self.config.job_dir, name), records.get(name)
 
     def _check_shards(self, own: Volume, recorded: CallRecord | None) -> None:
         """Refuse to go on if these ranks cannot load a loop's state, which they would then delete or abandon."""
@@ -359,7 +359,7 @@ class FrameworkCheckpoints(CheckpointManager):
         job_dir = self._store.volume.job_dir
         call = self._calls[-1]
         records = self._select_unpassed(read_call_records(job_dir, self._hashes))
-        if self._config.run.checkpoint.resume == ResumePolicy.IF_UNFINISHED:
+        if self.config.run.checkpoint.resume == ResumePolicy.IF_UNFINISHED:
             # Nobody has asked to continue from an earlier job's result, so training again is no problem.
             records = {n: r for n, r in records.items() if not r.is_finished or r.job_uid == call.job_uid}
         return [
@@ -418,11 +418,11 @@ class FrameworkCheckpoints(CheckpointManager):
 
     @property
     def _allows_changes(self) -> bool:
-        return self._config.run.checkpoint.resume == ResumePolicy.ALWAYS
+        return self.config.run.checkpoint.resume == ResumePolicy.ALWAYS
 
     @property
     def _expected(self) -> ExpectedCheckpoint:
-        return ExpectedCheckpoint(job=self._config.identity.job, sampling=NO_SAMPLING, fingerprint=NO_FINGERPRINT)
+        return ExpectedCheckpoint(job=self.config.identity.job, sampling=NO_SAMPLING, fingerprint=NO_FINGERPRINT)
 
 
 def _read_time() -> float:

@@ -179,9 +179,9 @@ def _find_saved_steps(points: SyncPoints) -> tuple[int, int]:
     This is for rank zero, and waits only for its commits.
     """
     checkpoints, snapshots = points.actions.checkpoints, points.actions.snapshots
-    checkpoints.wait()
+    checkpoints.committer.wait()
     snapshots.finish_copy()
-    checkpoint = checkpoints.committed_step or 0
+    checkpoint = checkpoints.committer.committed_step or 0
     if not snapshots.is_enabled:
         return checkpoint, checkpoint
     return 0 if snapshots.latest is None else snapshots.latest.step, checkpoint

@@ -77,7 +77,7 @@ class FindingHandler:
             self.snapshots.wait(_SNAPSHOT_SECONDS)
             return True
         self.saver.wait(_CHECKPOINT_SECONDS, self.runtime.is_cancelled)
-        is_saved = self.checkpoints.is_enabled and (is_restored or bool(self.checkpoints.committed_step))
+        is_saved = self.checkpoints.is_enabled and (is_restored or bool(self.checkpoints.committer.committed_step))
         return bool(self.group.all_reduce_max([self.call.is_task or is_saved])[0])
 
     def _wait(self, finding: Finding) -> None:

@@ -138,7 +138,7 @@ class CompletenessGuard:
         self._agreed_step = self.lineage.incomplete_step
         since = min(filter(None, group.all_gather_int(self.lineage.incomplete_step)), default=0)
         if since and group.is_rank_zero:
-            self._checkpoints.record_incomplete_step(since)
+            self._checkpoints.steps.record_incomplete_step(since)
         return bool(since)
 
     def end_step(self, step: int, total_steps: int | None) -> None:

@@ -2,7 +2,7 @@
 
 A loop or a `Task` describes its files, and a background thread writes them from the snapshot (`start_save`). A
 framework writes its small files itself, and leaves the large ones of a replicated model to that thread too (`save`).
-Each way adds the records with which a restore is checked, and ends in `CheckpointManager.commit`.
+Each way adds the records with which a restore is checked, and ends in `Committer.commit`.
 
 Without a volume, each pod uploads its large files itself, and rank zero commits when all have done so.
 """
@@ -201,7 +201,7 @@ class CheckpointSaver:
         self._config = runtime.config
         self._heartbeat = runtime.heartbeat
         self._group = group
-        self._checkpoints = checkpoints
+        self._checkpoints, self._committer, self._writer = checkpoints, checkpoints.committer, checkpoints.writer
         self._state = state
         self._directory = directory
         self.errors = WriteErrors()
@@ -224,9 +224,8 @@ class CheckpointSaver:
             snapshot: The snapshot of this step, from which `Draft.deferred` is written after the block.
         """
         group = self._group
-        checkpoints = self._checkpoints
         phase = self._heartbeat.phase
-        if not checkpoints.is_enabled:
+        if not self._checkpoints.is_enabled:
             yield None
             return
         group.wait_for_device()
@@ -256,7 +255,7 @@ class CheckpointSaver:
             save = _ShardedSave(draft, step, _NO_FILES, stalled, confirm, is_finished, is_gathered=True)
             if snapshot is not None and deferred.files and self.errors.first is None:
                 save.stalled_seconds += snapshot.added_seconds
-                save.written = checkpoints.write_files(draft, deferred.files, draft.with_name(step_dir_name(step)))
+                save.written = self._writer.write_files(draft, deferred.files, draft.with_name(step_dir_name(step)))
                 self._write = _Write(save.written, reads_snapshot=True)
             elif isinstance(deferred, ImmediateFiles) and deferred.entries:
                 save.written = Future()
@@ -288,7 +287,7 @@ class CheckpointSaver:
 
     def _create_draft(self, step: int, *, is_lazy: bool = False) -> Path | None:
         group = self._group
-        created = self._checkpoints.create_draft(step, is_lazy=is_lazy) if group.is_rank_zero else None
+        created = self._committer.create_draft(step, is_lazy=is_lazy) if group.is_rank_zero else None
         name = group.broadcast_bytes(os.path.relpath(created, self.job_dir).encode() if created else b"").decode()
         return self.job_dir / name if name and self.job_dir is not None else None
 
@@ -306,7 +305,6 @@ class CheckpointSaver:
     def _commit(self, save: _ShardedSave, source: Path | None, gathered: Sequence[Gathered]) -> None:
         """Commit the ranks' files in `save`, or first let the pods upload their files. Collective."""
         group = self._group
-        checkpoints = self._checkpoints
         self.is_spread = any(each.is_spread for each in gathered)
         if group.is_rank_zero:
             self._record_script_checkpoint(save, source)
@@ -314,7 +312,7 @@ class CheckpointSaver:
             names = None if group.is_rank_zero else gathered[0].kept
             with self.errors.catch():
                 save.written.result()  # The upload needs all files, and an incomplete one must not be sealed.
-                save.written = checkpoints.seal_files(save.draft, source, names, is_finished=save.is_finished)
+                save.written = self._writer.seal_files(save.draft, source, names, is_finished=save.is_finished)
         problem = _find_write_error(group.all_gather_int(self.errors.code))
         if self.is_spread and not problem:
             self._sharded = save
@@ -326,9 +324,9 @@ class CheckpointSaver:
         elif problem:
             self.cancel()
             futures.wait([save.written])  # The thread must not create files in a draft that is being deleted.
-            checkpoints.abandon(save.draft, save.step, self.errors.first or problem, save.stalled_seconds)
+            self._committer.abandon(save.draft, save.step, self.errors.first or problem, save.stalled_seconds)
         else:
-            checkpoints.commit(
+            self._committer.commit(
                 save.draft,
                 save.step,
                 source=source,
@@ -360,7 +358,7 @@ class CheckpointSaver:
         if not self._group.all_reduce_max([self.is_reading])[0]:
             return True
         self._heartbeat.enter(Phase.SAVING)
-        while self.is_reading and not (is_optional and (self._is_stopping() or self._checkpoints.is_write_hung())):
+        while self.is_reading and not (is_optional and (self._is_stopping() or self._writer.is_write_hung())):
             futures.wait([self._write.written], _POLL_SECONDS)
         self._heartbeat.enter(Phase.REPORTING)  # The agent must see that this rank only waits for others.
         return not self._group.all_reduce_max([self.is_reading])[0]
@@ -384,7 +382,6 @@ class CheckpointSaver:
             is_finished: Whether this is the result of a script's call.
         """
         group = self._group
-        checkpoints = self._checkpoints
         group.wait_for_device()
         self._heartbeat.enter(Phase.SAVING)
         began = time.monotonic() - (snapshot.added_seconds if snapshot else 0.0)
@@ -404,7 +401,7 @@ class CheckpointSaver:
         group.wait_for_device()  # The background thread uses another stream.
         written = _NO_FILES
         if files:
-            written = checkpoints.write_files(draft, files, draft.with_name(step_dir_name(step)))
+            written = self._writer.write_files(draft, files, draft.with_name(step_dir_name(step)))
         self._write = _Write(written, reads_snapshot=is_lazy and snapshot is not None)
         if must_wait:
             self.wait_for_files()
@@ -414,7 +411,7 @@ class CheckpointSaver:
             self._sharded = _ShardedSave(draft, step, written, stalled, confirm, is_finished)
         elif group.is_rank_zero:
             confirmed = partial(_confirm_files, confirm, written.result)
-            checkpoints.commit(draft, step, is_finished=is_finished, written=confirmed, stalled_seconds=stalled)
+            self._committer.commit(draft, step, is_finished=is_finished, written=confirmed, stalled_seconds=stalled)
         self._complete_save(is_written=bool(must_wait), is_finished=is_finished)
 
     def _complete_save(self, *, is_written: bool, is_finished: bool) -> None:
@@ -429,7 +426,7 @@ class CheckpointSaver:
     def _abandon_after_error(self, draft: Path, step: int) -> bool:
         problem = _find_write_error(self._group.all_gather_int(self.errors.code))
         if problem and self._group.is_rank_zero:
-            self._checkpoints.abandon(draft, step, self.errors.first or problem)
+            self._committer.abandon(draft, step, self.errors.first or problem)
         return bool(problem)
 
     def _build_files(
@@ -466,7 +463,7 @@ class CheckpointSaver:
         """Whether a save would now wait for the volume, or delay snapshots too often. Rank zero only."""
         write = self._write
         is_recent = write.reads_snapshot and time.monotonic() < write.began + self.write_seconds / MAX_READING_FRACTION
-        return is_recent or (write.written is not _NO_FILES and self._checkpoints.is_committing) or is_volume_hanging()
+        return is_recent or (write.written is not _NO_FILES and self._committer.is_committing) or is_volume_hanging()
 
     def cancel(self) -> None:
         """Give up the checkpoint unless this rank has read all that it needs from the snapshot."""
@@ -487,7 +484,7 @@ class CheckpointSaver:
             return True
         if self._directory.is_shared or save.written.exception():
             return False
-        save.upload = save.upload or self._checkpoints.upload_files(save.draft, save.step, save.written.result())
+        save.upload = save.upload or self._committer.upload_files(save.draft, save.step, save.written.result())
         if save.is_superseded:
             save.upload.retry_until = 0.0
         return save.upload.poll(timeout) is None
@@ -527,10 +524,10 @@ class CheckpointSaver:
         failed = self._failed_upload = next((each for each in uploads if each.reason), None)
         lost = f"a pod could not upload its files, because {failed.message}" if failed else lost
         if problem := self.errors.first or _find_write_error([report.errno for report in reports]) or lost:
-            self._checkpoints.abandon(save.draft, save.step, problem, save.stalled_seconds)
+            self._committer.abandon(save.draft, save.step, problem, save.stalled_seconds)
             return
         files = [entry for report in reports for entry in report.entries]
-        self._checkpoints.commit(
+        self._committer.commit(
             save.draft,
             save.step,
             is_finished=save.is_finished,
@@ -547,13 +544,12 @@ class CheckpointSaver:
         Returns:
             False if a rank has received SIGTERM while the ranks were waiting for the volume.
         """
-        checkpoints = self._checkpoints
         while True:
             write()
             self.wait()
-            has_failed = self._group.is_rank_zero and checkpoints.has_volume_failed
-            is_missing = has_failed and checkpoints.committed_step != step
-            remaining = checkpoints.choose_result_deadline() - time.monotonic() if is_missing else 0.0
+            has_failed = self._group.is_rank_zero and self._committer.has_volume_failed
+            is_missing = has_failed and self._committer.committed_step != step
+            remaining = self._committer.choose_result_deadline() - time.monotonic() if is_missing else 0.0
             must_wait, must_stop = self._group.all_reduce_max([is_missing and remaining > 0, self._is_stopping()])
             if must_stop or not must_wait:
                 return not must_wait
@@ -583,8 +579,8 @@ class CheckpointSaver:
             if not wait_until(self.poll_shards, self.poll_shards):
                 return False
             self.commit_shards()
-        is_idle = wait_until(lambda: self._checkpoints.is_committing, self._checkpoints.wait_briefly)
-        self._checkpoints.poll()
+        is_idle = wait_until(lambda: self._committer.is_committing, self._committer.wait_briefly)
+        self._committer.poll()
         return is_idle
 
     @contextmanager

@@ -440,7 +440,7 @@ class SnapshotTaker:
 
 def _describe_call(checkpoints: CheckpointManager, step: int, history: SnapshotHistory) -> str:
     """Return as JSON what the next process needs to continue the schedules."""
-    schedule = checkpoints.export_schedule()
+    schedule = checkpoints.committer.export_schedule()
     return json.dumps({"step": step, "name": checkpoints.call_name, "schedule": schedule, "history": asdict(history)})
 
 

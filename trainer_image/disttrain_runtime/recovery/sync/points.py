@@ -241,7 +241,7 @@ class SyncPoints:
         if self._saver.poll_shards():
             own |= Request.UPLOADING
         # A write to a volume that hangs may never end, and must not prevent all further snapshots.
-        is_using_snapshot = self._saver.is_reading and not self._checkpoints.is_write_hung()
+        is_using_snapshot = self._saver.is_reading and not self._checkpoints.writer.is_write_hung()
         if is_using_snapshot:
             own |= Request.READING
         if self._requests.snapshot_put_off_at is not None:

@@ -190,13 +190,13 @@ class Stopper:
     def _plan_stop(self) -> tuple[StopPlan, bool]:
         """Return the plan, and whether a checkpoint that is being written from the snapshot is worth a wait."""
         group, saver, checkpoints = self._group, self._saver, self._checkpoints
-        checkpoints.poll()
+        checkpoints.committer.poll()
         own = _StopEstimate(
             seconds_left=self._runtime.heartbeat.read_seconds_left(),
-            save_seconds=max(checkpoints.save_seconds, saver.write_seconds),
+            save_seconds=max(checkpoints.committer.save_seconds, saver.write_seconds),
             transfer_seconds=self._snapshots.schedule.read_transfer_seconds(),
             is_reading=saver.is_reading,
-            is_saving_best=checkpoints.is_saving_best,
+            is_saving_best=checkpoints.steps.is_saving_best,
             is_volume_hanging=is_volume_hanging(),
         )
         ranks = group.all_gather(own)
@@ -241,7 +241,7 @@ class Stopper:
     def _finish_late_handover(self, step: int, plan: StopPlan, deadline: float) -> None:
         """Let the checkpoint of this step replace the last complete snapshot, or else give the transfer more time."""
         # Without a volume, a committed checkpoint may exist only in the pod that terminates.
-        is_saved = self._has_volume and self._checkpoints.committed_step == step
+        is_saved = self._has_volume and self._checkpoints.committer.committed_step == step
         # In other stops, the agents need the remaining time to store their parts on the volume.
         depends_on_transfer = plan.is_drain or not self._has_volume
         if self._group.all_reduce_max([self._group.is_rank_zero and is_saved])[0]:

@@ -56,7 +56,7 @@ class TaskCheckpoints(CheckpointManager):
         self._locate = locate
         self._verified: VerifiedCheckpoint | None = None
         self._has_repaired = False
-        self._store.protect_script_saves(self._make_room_after_commits)
+        self._store.protect_script_saves(self.writer.make_room_after_commits)
         self.join(config)
 
     @property
@@ -70,11 +70,11 @@ class TaskCheckpoints(CheckpointManager):
 
     @override
     def is_due(self, step: int) -> bool:
-        is_busy = self.is_committing
+        is_busy = self.committer.is_committing
         last = self._store.last_save
-        if not is_busy and math.isinf(last.at) and self._known_steps is not None:
+        if not is_busy and math.isinf(last.at) and self.steps.known is not None:
             # The restart may have interrupted a save, so the interval counts from the volume's last checkpoint.
-            self._store.last_save = replace(last, step=max((s for s in self._known_steps if s < step), default=0))
+            self._store.last_save = replace(last, step=max((s for s in self.steps.known if s < step), default=0))
         return super().is_due(step) and not is_busy  # A slow disk lengthens the interval, and not the step.
 
     @override
@@ -82,10 +82,10 @@ class TaskCheckpoints(CheckpointManager):
         volume = self.open_call()
         result, message = self._store.find(volume, self._expected, verify)
         found = self._verified = result.verified
-        self._rejected = result.rejected
-        self._known_steps = {*volume.steps(), *result.remote_steps} - result.rejected
+        self.steps.rejected = result.rejected
+        self.steps.known = {*volume.steps(), *result.remote_steps} - result.rejected
         if (chosen := self._store.chosen_step) is not None:
-            self._known_steps = {step for step in self._known_steps if step <= chosen}
+            self.steps.known = {step for step in self.steps.known if step <= chosen}
         if result.list_reasons(FrozenFileError) and not self._has_repaired:
             return StartingPoint(needs_repair=True), message
         if found is None and result.list_reasons(FrozenFileError):  # A start at step 0 would delete those checkpoints.
@@ -94,15 +94,15 @@ class TaskCheckpoints(CheckpointManager):
                 f"the model's own cannot replace it ({'; '.join(message.skipped)}). Resume with the original "
                 "frozen weights and number of shards, or set spec.checkpoint.resume to Never to start at step 0"
             )
-        self._sweep(volume, fence)
+        self.committer.sweep(volume, fence)
         if found is None:
             return StartingPoint(), message
-        step = self._latest[volume.call] = found.manifest.step
+        step = self.steps.latest[volume.call] = found.manifest.step
         start = StartingPoint(path=volume.path(step), step=step, is_verified=True, digest=found.digest)
         return replace(start, world_size=found.manifest.world_size), message
 
     @override
-    def _describe_checkpoint(self, manifest: Manifest, *, is_finished: bool) -> Callable[[Path], Manifest]:
+    def describe_checkpoint(self, manifest: Manifest, *, is_finished: bool) -> Callable[[Path], Manifest]:
         epoch, position = self._locate(manifest.step)
         expected = self._expected
         initial = expected.fingerprint if expected.fingerprint != self.fingerprint else None

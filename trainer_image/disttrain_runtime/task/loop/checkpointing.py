@@ -84,7 +84,7 @@ class TaskSaver:
         self._start(saver, request)
 
     def _start(self, saver: CheckpointSaver, request: SaveRequest) -> None:
-        is_missing = self._group.is_rank_zero and self._checkpoints.committed_step != request.step
+        is_missing = self._group.is_rank_zero and self._checkpoints.committer.committed_step != request.step
         if self._group.all_reduce_max([is_missing])[0]:
             saver.start_save(request.step, request.snapshot, self._capture)
 
@@ -96,7 +96,7 @@ class TaskSaver:
         saver.check_result()
         if not self._group.is_rank_zero:
             return
-        if checkpoints.committed_step != step:
+        if checkpoints.committer.committed_step != step:
             self._report_lost_result(step, has_waited=has_waited)
             return
         heartbeat.enter(Phase.SAVING)
@@ -109,11 +109,11 @@ class TaskSaver:
 
     def _report_lost_result(self, step: int, *, has_waited: bool) -> None:
         """Make the job fail, or restart it if another pod or a later start may be able to save. Rank zero only."""
-        checkpoints, runtime = self._checkpoints, self._runtime
+        committer, runtime = self._checkpoints.committer, self._runtime
         if runtime.stop_requested:
             raise TrainingStopped
-        problem = checkpoints.problem if has_waited else None
-        start = f"step {checkpoints.committed_step}" if checkpoints.committed_step else "the last checkpoint"
+        problem = committer.problem if has_waited else None
+        start = f"step {committer.committed_step}" if committer.committed_step else "the last checkpoint"
         if problem is not None and problem.reason == "ReadOnly" and runtime.config.report_fd is not None:
             # A restart could not even claim the volume, whereas `Task.on_end` may still save the model elsewhere.
             message = f"step {step} could not be saved: {problem.message}. The next job will resume from {start}"

@@ -138,7 +138,7 @@ class TaskMonitor:
             unchanged_since=self._state.changes.unchanged_since,
             parameters_changed=self._state.changes.have_changed,
             metrics=metrics | session.status.progress.measure_traffic(self._runtime.sockets, step),
-            best=find_best(self._evaluations.results, self._config, self._checkpoints.has_checkpoint),
+            best=find_best(self._evaluations.results, self._config, self._checkpoints.steps.has_checkpoint),
             evaluated=bool(self.eval_metrics),
             ended=self._early_termination if is_final and step == self.total_steps else None,
         )
@@ -151,7 +151,7 @@ class TaskMonitor:
 
     def _protect_best(self) -> None:
         ranked = rank_evaluations(self._evaluations.results, self._config)
-        self._checkpoints.protect_best([evaluation.step for evaluation in ranked], self._session.step)
+        self._checkpoints.steps.protect_best([evaluation.step for evaluation in ranked], self._session.step)
 
     def _evaluate(self, *, is_final: bool) -> None:
         session = self._session
@@ -194,10 +194,10 @@ class TaskMonitor:
         step = session.step
         decisions = [False, False]
         if session.group.is_rank_zero:
-            has_checkpoint = self._checkpoints.has_checkpoint
+            has_checkpoint = self._checkpoints.steps.has_checkpoint
             best = find_best(self._evaluations.results, self._config, lambda each: each == step or has_checkpoint(each))
             is_best = best is not None and best.step == step
-            decisions = [is_best and not self._checkpoints.is_saving(step), self._check_early_stop() is not None]
+            decisions = [is_best and not self._checkpoints.steps.is_saving(step), self._check_early_stop() is not None]
         should_save, should_stop = session.group.all_reduce_max(decisions)
         self._runtime.heartbeat.enter(Phase.REPORTING)  # Until now, a rank may have waited for another's callback.
         self._protect_best()
