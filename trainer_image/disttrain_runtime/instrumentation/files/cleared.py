@@ -1,4 +1,4 @@
-"""Keeps the output of training that a repeated set-up removes or empties, and puts it back if training continues.
+"""Keeps the output of training that a repeated set-up removes or empties.
 
 After a restart, this script would delete the samples and the log of the steps that it does not repeat:
 
@@ -10,13 +10,12 @@ After a restart, this script would delete the samples and the log of the steps t
 
 A file is kept before the script changes it, and leaves the archive only when it is back in place. The first version in
 the archive wins, so any start may be killed. All ranks share the archive, because each may clear the same folder.
-`rewind` then takes the output of the lost steps out of the files that are back.
+If training continues, `restorer` puts the files back.
 """
 
 from __future__ import annotations
 
 import fcntl
-import filecmp
 import hashlib
 import logging
 import os
@@ -25,7 +24,7 @@ import shutil
 import subprocess
 import time
 from collections import deque
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import Any
@@ -33,17 +32,15 @@ from typing import Any
 from disttrain_contract import env, paths
 from disttrain_runtime.checkpoint.locks import file_lock
 from disttrain_runtime.instrumentation import records
-from disttrain_runtime.instrumentation.files import backups, databases, journal, rewind, set_up_files
+from disttrain_runtime.instrumentation.files import backups, journal
 from disttrain_runtime.instrumentation.files.connections import Connections
+from disttrain_runtime.instrumentation.files.databases import Database, SavedDatabases
 from disttrain_runtime.instrumentation.files.history import Change, FileHistory, Position
-from disttrain_runtime.instrumentation.files.logs import TABLES, OpenLogs
-from disttrain_runtime.instrumentation.files.lost_rows import Mark, read_mark
-from disttrain_runtime.instrumentation.files.recorder import MAX_FILES, RECORDER
+from disttrain_runtime.instrumentation.files.logs import OpenLogs
+from disttrain_runtime.instrumentation.files.recorder import MAX_FILES
 from disttrain_runtime.instrumentation.files.refusals import handles_taken_name
 from disttrain_runtime.instrumentation.set_up.record import ProgramStart, SetUpRecord
 from disttrain_runtime.rank.features import guarded
-from disttrain_runtime.rank.script_files import FileLosses
-from disttrain_runtime.serialization.digests import summarize_names
 from disttrain_runtime.system.patching import Feature, Handler, Patch, Scope
 from disttrain_runtime.system.procfs import list_open_files
 from disttrain_runtime.system.volume_state import is_volume_hanging, run_or_defer
@@ -69,6 +66,7 @@ class ClearedFiles:
         began: When the latest set-up could first change a file.
         is_watching: Whether a set-up is running.
         is_repeated: Whether an earlier start may also have trained after it.
+        earlier: The record of the set-ups of earlier starts.
         exclusive: The paths that had to be new.
         lost: The results that could not be kept or put back.
         obstacle: A clause that says why the set-up cannot be repeated, or an empty string.
@@ -78,42 +76,38 @@ class ClearedFiles:
         self._history = history
         self._logs = logs
         self._start: ProgramStart | None = None
-        self._earlier = SetUpRecord(seed="")
+        self.earlier = SetUpRecord(seed="")
         self._patches = ExitStack()
         self.began = 0.0
-        self.is_watching = self.is_repeated = self._may_have_archive = self._is_first_call = False
+        self.is_watching = self.is_repeated = self.may_have_archive = self.is_first_call = False
         self.exclusive: set[str] = set()
         self.lost: list[str] = []
         self.obstacle = ""
         self._written: dict[str, str | None] = {}
         """The version in which the set-up has left each file that it has written, once that is known."""
-        self._reset: set[str] = set()
+        self.reset: set[str] = set()
         """The files that it has started anew, without regard to their contents."""
         self._read: set[str] = set()
         self._read_names: deque[str] = deque(maxlen=MAX_FILES)
-        self._native: set[str] = set()
+        self.native: set[str] = set()
         """The files in which a library may change anything, such as a database."""
-        self._databases: dict[str, databases.Database] = {}
+        self.databases: dict[str, Database] = {}
         """The last databases to which a set-up has connected."""
-        self._returned: set[str] = set()
-        """The files, other than logs, to which this rank has given their last version."""
-        self._moved_ends: set[str] = set()
-        """The files whose length a recovery may have changed while the script has them open."""
 
     # The set-up
 
     @guarded(Feature.OUTPUT_FOLDERS)
     def begin_set_up(self, start: ProgramStart | None, num_calls: int) -> None:
         """Watch the code that follows this many training calls. A task has no `start`."""
-        self._start, self._earlier = start, start.record if start is not None else self._earlier
-        self.obstacle = self._earlier.obstacle
-        self._written, self._read, self._native = {}, set(), set()
+        self._start, self.earlier = start, start.record if start is not None else self.earlier
+        self.obstacle = self.earlier.obstacle
+        self._written, self._read, self.native = {}, set(), set()
         self.began = time.time()  # noqa: TID251 - it is compared with the times of files
-        self.is_watching, self._is_first_call = True, not num_calls
+        self.is_watching, self.is_first_call = True, not num_calls
         if start is None:
-            self.is_repeated = self._is_first_call
+            self.is_repeated = self.is_first_call
         elif num_calls < start.record.num_calls:
-            self.is_repeated = self._may_have_archive = True
+            self.is_repeated = self.may_have_archive = True
             self._patches.enter_context(_COMMANDS.install(self._run_command, owner=os, name="system"))
             self._patches.enter_context(_COMMANDS.install(self._run_command, owner=subprocess.Popen, name="__init__"))
 
@@ -135,12 +129,12 @@ class ClearedFiles:
     @guarded(Feature.OUTPUT_FOLDERS)
     def note_native_file(self, path: str, *, is_database: bool) -> None:
         """Note that a library opens a file for changes that cannot be seen."""
-        if not self.is_watching or path in self._native or len(self._native) >= MAX_FILES:
+        if not self.is_watching or path in self.native or len(self.native) >= MAX_FILES:
             return
-        self._native.add(path)
+        self.native.add(path)
         if is_database and _may_be_output(path):
-            database = self._databases.pop(path, None) or databases.Database(path, lambda: self.is_watching)
-            self._databases = dict([*self._databases.items(), (path, database)][-_MAX_DATABASES:])
+            database = self.databases.pop(path, None) or Database(path, lambda: self.is_watching)
+            self.databases = dict([*self.databases.items(), (path, database)][-_MAX_DATABASES:])
             if self.is_repeated and not is_volume_hanging():
                 with suppress(OSError), lock_archive():
                     is_from_training = self.is_result(path) or self.is_from_training(f"{path}-wal")
@@ -149,14 +143,14 @@ class ClearedFiles:
     @guarded(Feature.OUTPUT_FOLDERS)
     def get_connections(self, path: str) -> Connections | None:
         """Return what follows the script's connections to a database, if a set-up has opened it."""
-        return self._databases[path].connections if path in self._databases else None
+        return self.databases[path].connections if path in self.databases else None
 
     @guarded(Feature.OUTPUT_FOLDERS)
-    def capture_databases(self) -> databases.SavedDatabases:
+    def capture_databases(self) -> SavedDatabases:
         """Return the record of the databases for a state. One that the job only reads is left out."""
-        if not self._databases or is_volume_hanging():
+        if not self.databases or is_volume_hanging():
             return {}
-        return {path: saved for path, each in self._databases.items() if (saved := each.capture()) is not None}
+        return {path: saved for path, each in self.databases.items() if (saved := each.capture()) is not None}
 
     def note_read_name(self, file: object) -> None:
         """Note the name of a file that any code of the set-up reads. This is cheap enough for a scan of a dataset."""
@@ -165,7 +159,7 @@ class ClearedFiles:
 
     def note_consumed_path(self, path: str, *, is_renamed: bool) -> None:
         """Note whether the first set-up takes away an older path that it uses, such as an item of a work queue."""
-        if not self.is_watching or self._earlier.num_calls or not (is_renamed or Path(path).name in self._read_names):
+        if not self.is_watching or self.earlier.num_calls or not (is_renamed or Path(path).name in self._read_names):
             return
         with suppress(OSError):
             if Path(path).lstat().st_ctime < self.began and path not in self._written and _may_be_output(path):
@@ -174,13 +168,13 @@ class ClearedFiles:
     @guarded(Feature.OUTPUT_FOLDERS)
     def prepare_write(self, path: str, *, is_in_place: bool) -> None:
         """Keep the output of training in a file whose contents are about to be replaced."""
-        if self.is_repeated and path not in self._reset:
+        if self.is_repeated and path not in self.reset:
             is_log = os.path.lexists(path) and self._history.find_writes(path) is Change.APPENDED
             if is_log or path not in self._read:
-                self._reset.add(path)
+                self.reset.add(path)
                 if is_log or self.is_result(path):
                     self.keep(path, is_overwritten=is_in_place)
-                elif path in self._earlier.written:
+                elif path in self.earlier.written:
                     run_or_defer(lambda: records.replace_record(_locate_mark(path), ""))
         self.prepare_update(path)
 
@@ -189,29 +183,29 @@ class ClearedFiles:
         if self.is_watching and len(self._written) < MAX_FILES:
             self._written[path] = None
             if self.is_repeated and not os.path.lexists(path):
-                self._reset.add(path)
+                self.reset.add(path)
 
     @guarded(Feature.OUTPUT_FOLDERS)
     def prepare_removal(self, path: str) -> None:
         """Keep the output of training in a file that is about to be removed or renamed."""
-        is_earlier = self.is_repeated and path not in self._reset and os.path.lexists(path)
+        is_earlier = self.is_repeated and path not in self.reset and os.path.lexists(path)
         if is_earlier and (self._history.find_writes(path) or self.is_result(path)):
             self.keep(path, is_overwritten=False)
-        elif is_earlier and self._earlier.num_calls and self._is_modified(path) and _may_be_output(path):
+        elif is_earlier and self.earlier.num_calls and self._is_modified(path) and _may_be_output(path):
             backups.keep_replaced(Path(path), is_overwritten=False)  # Another program may have just written it.
 
     @guarded(Feature.OUTPUT_FOLDERS)
     def prepare_creation(self, path: str) -> None:
         """Free a name that must be new, if the first start's set-up has taken it."""
-        if not (self.is_watching and self._is_first_call) or path in self.exclusive:
+        if not (self.is_watching and self.is_first_call) or path in self.exclusive:
             return
         if (
             self._start is not None
             and self._start.may_reuse_names
-            and path in self._earlier.created
+            and path in self.earlier.created
             and not handles_taken_name()
         ):
-            is_unchanged = journal.read_version(path) == self._earlier.written.get(path)
+            is_unchanged = journal.read_version(path) == self.earlier.written.get(path)
             if is_unchanged or self.keep(path, is_overwritten=False):
                 Path(path).unlink(missing_ok=True)
         if not os.path.lexists(path) and len(self.exclusive) < MAX_FILES:
@@ -220,29 +214,29 @@ class ClearedFiles:
     def _run_command(self, original: Handler, /, *args: Any, **kwargs: Any) -> Any:
         words = [each for each in args if isinstance(each, str | bytes | list | tuple)]
         if re.search(r"\brm\b", repr(words)):  # The changes of another process cannot be seen.
-            inside = (os.path.realpath(file) for folder in self._earlier.created for file in list_files(Path(folder)))
-            for path in {*self._history.list_written(), *self._earlier.written, *inside}:
+            inside = (os.path.realpath(file) for folder in self.earlier.created for file in list_files(Path(folder)))
+            for path in {*self._history.list_written(), *self.earlier.written, *inside}:
                 self.prepare_removal(path)
         return original(*args, **kwargs)
 
     def is_own(self, path: str) -> bool:
         """Return whether the script is known to have written a file."""
-        is_from_set_up = path in self._written or path in self._earlier.written
+        is_from_set_up = path in self._written or path in self.earlier.written
         return is_from_set_up or self._history.find_writes(path) is not None
 
     def is_result(self, path: str) -> bool:
         """Return whether a file was last changed during training."""
-        if journal.read_version(path) in ("", self._earlier.written.get(path)):
+        if journal.read_version(path) in ("", self.earlier.written.get(path)):
             return False
         if self._history.find_writes(path):
             return True
         # Another rank, or a start that was killed, may have written half of the file. It has left its mark before.
-        has_changed = path in self._earlier.written or self.is_from_training(path)
+        has_changed = path in self.earlier.written or self.is_from_training(path)
         return has_changed and not os.path.lexists(_locate_mark(path))
 
     def is_from_training(self, path: str) -> bool:
         """Return whether a path has contents, and was last changed while an earlier start trained."""
-        periods = self._earlier.periods
+        periods = self.earlier.periods
         with suppress(OSError, IndexError):
             status = Path(path).lstat()
             is_from_set_up = any(began <= status.st_mtime <= ended for began, ended in periods)
@@ -251,8 +245,8 @@ class ClearedFiles:
 
     def keep(self, path: str, *, is_overwritten: bool) -> bool:
         """Add a file to the archive unless that has a version of it, and return whether it is safe to replace."""
-        kept = _locate(path)
-        self._may_have_archive = True
+        kept = locate_kept(path)
+        self.may_have_archive = True
         with suppress(OSError), lock_archive():
             if not os.path.lexists(path):
                 return True
@@ -270,12 +264,12 @@ class ClearedFiles:
         """Find the files that the set-up has changed in a way that can be neither seen nor undone."""
         if is_volume_hanging():
             return
-        for database in self._databases.values():
+        for database in self.databases.values():
             database.record_initial_tables()
-        held = _list_written_descriptors() - {*self._logs.list_streams().values()}
-        self._native = {path for path in self._native | held if _may_be_output(path) and self._is_modified(path)}
-        if self._native and self._is_first_call:
-            self.obstacle = f"its set-up has changed {min(self._native)} in a way that may not be repeatable"
+        held = list_written_descriptors() - {*self._logs.list_streams().values()}
+        self.native = {path for path in self.native | held if _may_be_output(path) and self._is_modified(path)}
+        if self.native and self.is_first_call:
+            self.obstacle = f"its set-up has changed {min(self.native)} in a way that may not be repeatable"
 
     def _is_modified(self, path: str) -> bool:
         with suppress(OSError):
@@ -288,14 +282,14 @@ class ClearedFiles:
         if self.is_repeated and self._start is not None:
             shutil.rmtree(_locate_mark("").parent, ignore_errors=True)
         self.stop_watching()
-        for path in self._written.keys() & _list_written_descriptors():  # Training may write to them at any time.
+        for path in self._written.keys() & list_written_descriptors():  # Training may write to them at any time.
             self._history.add(
                 Change.APPENDED if path in self._logs.list_continued() else Change.WRITTEN, path, position
             )
         if self._start is None:
             return
         saved = self._start.record
-        self._read_versions()
+        self.read_versions()
         written = {os.path.realpath(path): version for path, version in self._written.items() if version}
         saved.written = dict([*(saved.written | written).items()][-MAX_FILES:])
         if not saved.num_calls:
@@ -310,164 +304,24 @@ class ClearedFiles:
         """Return the files that the latest set-up has written."""
         return list(self._written)
 
-    def _read_versions(self) -> None:
+    def read_versions(self) -> None:
+        """Note the versions in which the set-up has left the files that it has written."""
         self._written = {p: journal.read_version(p) if v is None else v for p, v in list(self._written.items())}
 
     # The archive
 
     def list_kept(self) -> list[str]:
         """Return the paths of the files in the archive."""
-        files = list_files(_get_archive()) if self._may_have_archive else ()
+        files = list_files(_get_archive()) if self.may_have_archive else ()
         return [os.sep + str(file.relative_to(_get_archive())) for file in files]
-
-    @property
-    def has_files(self) -> bool:
-        """Whether `put_back` or `rewind` may have anything to do."""
-        if self._returned or (self._databases and not is_volume_hanging()):
-            return True
-        return bool(self.list_kept() or (self._may_have_archive and rewind.list_versions()))
-
-    @guarded(Feature.OUTPUT_FOLDERS)
-    def put_back(self) -> None:
-        """Return the files of the archive whose names are free, the logs, and the files that this rank has reset."""
-        self._read_versions()
-        reset = {os.path.realpath(path): path for path in self._reset}  # A new folder may have become a link.
-        with suppress(OSError), lock_archive():
-            kept = self.list_kept()
-            for path in [path for path in kept if not os.path.lexists(path) and self._is_missed(path)]:
-                with suppress(OSError):
-                    if self._history.find_writes(path) is Change.APPENDED and not _locate(path).is_symlink():
-                        rewind.add_version(path, _locate(path))
-                    else:
-                        backups.put_back(_locate(path), Path(path))
-                        self._returned.add(path)
-            for path in filter(os.path.lexists, kept):
-                with suppress(OSError):
-                    is_same = journal.read_version(path) == journal.read_version(_locate(path))
-                    may_change = path in reset or self._history.find_writes(path) is Change.APPENDED
-                    if is_same or (may_change and self._undo_reset(_locate(path), Path(path))):
-                        _locate(path).unlink(missing_ok=True)
-                        self._reset.discard(reset.get(path, ""))  # The start of an epoch may empty it once more.
-                        self._native.discard(path)
-            for path, version in rewind.list_versions().items():
-                try:
-                    rewind.put_back(path, version)
-                except OSError:
-                    self.lost.append(path)
-                self._moved_ends.add(path)
-        self._moved_ends.update(reset)
-        self._seek_ends()
-
-    @guarded(Feature.OUTPUT_FOLDERS)
-    def rewind(self, ends: Mapping[str, Mark], others: set_up_files.Records) -> None:
-        """Return the files that are back to the restored step, given the ends of its logs and its other records."""
-        with suppress(OSError), lock_archive():
-            versions = rewind.list_versions()
-            for path in {*versions, *self._returned}:
-                try:
-                    if path in versions and path in ends:
-                        rewind.cut(path, versions[path], ends[path])
-                    elif path in others and not set_up_files.restore_contents(path, *others[path]):
-                        self.lost.append(path)
-                except OSError:
-                    self.lost.append(path)
-
-    @guarded(Feature.OUTPUT_FOLDERS)
-    def rewind_databases(self, saved: databases.SavedDatabases) -> None:
-        """Return the rows that the set-up has reset to the restored step, after `put_back`."""
-        with suppress(OSError), lock_archive():
-            for path, database in self._databases.items():
-                outcome = database.put_back(saved.get(path), is_removed=path in self.lost)
-                self.lost = [each for each in self.lost if each != path] + [path] * (outcome is databases.Outcome.LOST)
-                if outcome is databases.Outcome.UNCHECKED:
-                    self._native.add(path)
-                elif outcome is databases.Outcome.BACK:
-                    self._native -= {path + suffix for suffix in ("", "-wal", "-journal", "-shm")}
-
-    def _seek_ends(self) -> None:
-        for stream, path in self._logs.list_streams().items():
-            if path in self._moved_ends:
-                with suppress(OSError, ValueError):
-                    stream.seek(0, os.SEEK_END)
-
-    def discard_last_versions(self) -> None:
-        """Delete what `rewind` needs, because training has made a step."""
-        for database in self._databases.values():
-            database.discard_earlier_tables()
-        if self._moved_ends:
-            run_or_defer(rewind.discard_versions)
-        self._returned.clear()
-        self._moved_ends.clear()
-
-    def _is_missed(self, path: str) -> bool:
-        """Return whether training needs a removed file back."""
-        writes = self._history.find_writes(path)
-        if RECORDER.loaded_step and self._is_first_call and RECORDER.earlier_steps.get(path, 0) > RECORDER.loaded_step:
-            # A script that loads its own saves may remove the incomplete ones.
-            return Path(path).parent.exists() and not journal.is_state(path)
-        has_lost_folder = not Path(path).parent.exists()
-        if writes is Change.APPENDED or _locate(path).is_symlink():
-            return True
-        if not may_be_trigger(str(_locate(path))):  # The logger of a framework may have other columns by now.
-            return bool(writes) or has_lost_folder or not path.endswith(TABLES)
-        # The set-up may have meant to remove a stale lock, or a request to stop.
-        is_flag = Path(path).suffix in ("", ".lock", ".pid") or not _locate(path).stat().st_size
-        return not is_flag and (bool(writes) or has_lost_folder)
-
-    def _undo_reset(self, kept: Path, path: Path) -> bool:
-        """Give a file that was started anew its earlier contents, and return whether it has them."""
-        writes = self._history.find_writes(str(path))
-        if filecmp.cmp(kept, path, shallow=False):
-            return True
-        if writes is Change.APPENDED:
-            if (end := read_mark(str(kept))) and read_mark(str(path), end[0]) == end:  # The set-up has only added rows.
-                return True
-            if is_safe := backups.keep_replaced(path, is_overwritten=True):
-                rewind.add_version(str(path), kept)
-            else:
-                self.lost.append(str(path))
-            return is_safe
-        is_open = str(path) in _list_written_descriptors()
-        is_mapped_array = (
-            kept.stat().st_size == path.stat().st_size and str(path) in Path("/proc/self/maps").read_text()
-        )
-        # With another size than after the last set-up, it may hold what another program has written since.
-        size = str(path.stat().st_size)
-        is_own = writes is not None and self._earlier.written.get(str(path), size).partition("-")[0] == size
-        # A library that has the file open would not notice other contents.
-        if not is_own or (is_open and not is_mapped_array) or not backups.keep_replaced(path, is_overwritten=is_open):
-            self.lost.append(str(path))
-            return False
-        if is_open:
-            with kept.open("rb") as source, path.open("r+b") as target:
-                shutil.copyfileobj(source, target)
-        else:
-            backups.put_back(kept, path)
-        self._returned.add(str(path))
-        return True
-
-    @guarded(Feature.OUTPUT_FOLDERS)
-    def finish_recovery(self) -> FileLosses:
-        """Describe the output of training that is not back in place, and set it aside."""
-        self._seek_ends()
-        lost, self.lost = sorted(set(self.lost)), []
-        certain = [f"the earlier contents of {summarize_names(lost)}"] if lost else []
-        possible = []
-        if native := sorted(self._native.difference(lost)):
-            possible.append(f"the contents of {summarize_names(native)}, which the set-up may have emptied")
-        kept = self.list_kept()
-        if archive := self.set_aside():
-            names = summarize_names([Path(path).name for path in kept])
-            possible.append(f"files that the set-up has removed or emptied ({names}), which are kept in {archive}")
-        return FileLosses(certain, possible)
 
     def set_aside(self) -> Path | None:
         """Move the files that remain in the archive to where no later start takes them from, and return that place."""
-        kept, self._may_have_archive = self.list_kept(), False
-        self._reset.clear()
+        kept, self.may_have_archive = self.list_kept(), False
+        self.reset.clear()
         if kept:
             with suppress(OSError):
-                name = f"cleared-{len(self._earlier.periods)}"
+                name = f"cleared-{len(self.earlier.periods)}"
                 archive = _get_archive().rename(backups.get_archive(name, journal.get_group()))
                 logger.warning("the earlier files that the script's set-up has removed are kept in %s", archive)
                 return archive
@@ -502,7 +356,8 @@ def _get_archive() -> Path:
     return records.get_records_directory() / "cleared"
 
 
-def _locate(path: str) -> Path:
+def locate_kept(path: str) -> Path:
+    """Return the place of a file in the archive."""
     return _get_archive() / path.lstrip(os.sep)
 
 
@@ -516,7 +371,7 @@ def _may_be_output(path: str) -> bool:
     return not (_NO_OUTPUT.search(path) or journal.is_log_or_cache(name) or _RUNTIME_FILE.match(name))
 
 
-def _list_written_descriptors() -> set[str]:
+def list_written_descriptors() -> set[str]:
     """Return the files that this process has open to write anywhere but at their end, except for its output."""
     files, found = list_open_files(), set()
     for fd, target in files.items():

@@ -13,12 +13,11 @@ import logging
 import os
 from collections.abc import Callable
 from contextlib import suppress
-from dataclasses import asdict, dataclass, field, replace
+from dataclasses import asdict, replace
 from enum import Enum, auto
 from functools import cache, partial
 from itertools import islice
 from pathlib import Path
-from typing import Any
 
 from typing_extensions import override
 
@@ -26,14 +25,15 @@ from disttrain_contract import env
 from disttrain_runtime.instrumentation import loop_search
 from disttrain_runtime.instrumentation.files import journal
 from disttrain_runtime.instrumentation.files.cleared import ClearedFiles, may_be_trigger
-from disttrain_runtime.instrumentation.files.databases import SavedDatabases
 from disttrain_runtime.instrumentation.files.history import Change, FileHistory, Position
 from disttrain_runtime.instrumentation.files.logs import OpenLogs
-from disttrain_runtime.instrumentation.files.lost_rows import EMPTY, LostRows, Mark, read_mark
+from disttrain_runtime.instrumentation.files.lost_rows import LostRows
 from disttrain_runtime.instrumentation.files.probes import PathProbes
 from disttrain_runtime.instrumentation.files.recorder import RECORDER
 from disttrain_runtime.instrumentation.files.refusals import handles_taken_name
+from disttrain_runtime.instrumentation.files.restorer import OutputRestorer
 from disttrain_runtime.instrumentation.files.set_up_files import Records, SetUpFiles
+from disttrain_runtime.instrumentation.files.state import MAX_SAVED_PATHS, FileState, LogEnds, is_empty
 from disttrain_runtime.instrumentation.set_up import record
 from disttrain_runtime.rank import script_files, training_start
 from disttrain_runtime.rank.features import guard, guarded, is_enabled
@@ -44,8 +44,6 @@ from disttrain_runtime.system.volume_state import is_volume_hanging
 
 logger = logging.getLogger(__name__)
 
-_MAX_SAVED_PATHS = 256
-
 
 class _Phase(Enum):
     SET_UP = auto()
@@ -53,30 +51,6 @@ class _Phase(Enum):
     SEEKING = auto()
     """On the way to the restored step, where the script may run the beginning of an epoch again."""
     TRAINING = auto()
-
-
-@dataclass(slots=True, kw_only=True)
-class FileState:
-    """The record in one rank's snapshot or checkpoint about the script's files.
-
-    Attributes:
-        saved: The paths that training has saved last outside the job's directory. They may be lost with the pod.
-        open_logs: See `OpenLogs.list_continued`.
-        ends: Where each file ended to which training appends, and whether no other program does so.
-        set_up_files: See `SetUpFiles.capture`.
-        databases: See `databases.capture`.
-        tracker_steps: The next step of each run in an experiment tracker that counts its steps itself.
-        call_id: Identifies the training call in all processes. Its number does not, because a script that restarts may
-            skip the calls that have finished.
-    """
-
-    saved: dict[str, None] = field(default_factory=dict)
-    open_logs: list[str] = field(default_factory=list)
-    ends: dict[str, tuple[int, str, bool]] = field(default_factory=dict)
-    set_up_files: Records = field(default_factory=dict)
-    databases: SavedDatabases = field(default_factory=dict)
-    tracker_steps: dict[str, int] = field(default_factory=dict)
-    call_id: int = 0
 
 
 class FileWatcher(ScriptFiles):
@@ -89,6 +63,7 @@ class FileWatcher(ScriptFiles):
     def __init__(self, history: FileHistory, logs: OpenLogs) -> None:
         self.logs = logs
         self.cleared = ClearedFiles(history, logs)
+        self._restorer = OutputRestorer(self.cleared, history, logs)
         self.lost_rows = LostRows()
         self.set_up_files = SetUpFiles()
         self.state = FileState()
@@ -96,8 +71,7 @@ class FileWatcher(ScriptFiles):
         self._history = history
         self._probes: PathProbes | None = None
         self._removed_folders: list[str] = []
-        self._started: dict[str, tuple[int, bool]] = {}
-        """For each file that an append has begun, its last step with one, and whether two steps in a row had one."""
+        self._log_ends = LogEnds(history, logs)
         self._phase = _Phase.SET_UP
         self._position: Position = (0, 0)
         self._restored: Position | None = None
@@ -139,19 +113,8 @@ class FileWatcher(ScriptFiles):
         self.cleared.prepare_update(path)
         if self._phase is _Phase.TRAINING:
             if change is Change.APPENDED:
-                self._note_append(path)
+                self._log_ends.note_append(path, self.state, self._position[1])
             self._history.add(change, path, self._position)
-
-    def _note_append(self, path: str) -> None:
-        if path not in self._started and path not in self.state.ends and _is_empty(path):
-            self._history.add(Change.STARTED, path, (self.state.call_id, self._position[1]))
-        elif path not in self._started:
-            return
-        # Other jobs may add their results to a table that this one has begun, but hardly to a file of its steps.
-        step, is_own = self._started.get(path, (-2, False))
-        self._started[path] = self._position[1], is_own or step + 1 == self._position[1]
-        for oldest in list(self._started)[:-_MAX_SAVED_PATHS]:
-            self._started.pop(oldest, None)
 
     @guarded(Feature.REPEATED_FILES)
     def open_without_lost_rows(self, path: str) -> int | None:
@@ -177,7 +140,7 @@ class FileWatcher(ScriptFiles):
     def note_tree_removal(self, path: str) -> None:
         """Note a folder that the first set-up removes if it exists, so that it can create the folder in each start."""
         if path and self.cleared.is_watching and not self.has_begun:
-            self._removed_folders = [*self._removed_folders, path][-_MAX_SAVED_PATHS:]
+            self._removed_folders = [*self._removed_folders, path][-MAX_SAVED_PATHS:]
 
     @guarded(Feature.REPEATED_FILES)
     def note_creation(self, path: str, change: Change = Change.CREATED) -> None:
@@ -213,7 +176,7 @@ class FileWatcher(ScriptFiles):
             self.has_new_saves = True
             if change is not Change.REMOVED and not path.startswith(os.environ.get(env.JOB_DIR, os.devnull) + os.sep):
                 saved[path] = None
-                for oldest in list(saved)[:-_MAX_SAVED_PATHS]:
+                for oldest in list(saved)[:-MAX_SAVED_PATHS]:
                     saved.pop(oldest, None)
 
     # The training call
@@ -238,81 +201,49 @@ class FileWatcher(ScriptFiles):
         if self._phase is not _Phase.SEEKING:
             return False
         self.logs.flush()  # Another rank may append the earlier rows to this rank's log.
-        return self.cleared.has_files
+        return self._restorer.has_files
 
     @override
     def put_back_cleared_files(self) -> None:
-        self.cleared.put_back()
+        self._restorer.put_back()
 
     @override
     @guarded(Feature.OUTPUT_FOLDERS)
     def rewind_cleared_files(self, state: str) -> None:
-        restored = self._parse_state(values := json.loads(state))
+        restored = FileState.parse(values := json.loads(state), self.state.call_id)
         if "ends" in values:
-            self.cleared.rewind(self._list_marks(restored), restored.set_up_files)
-        self.cleared.rewind_databases(restored.databases)
-
-    def _parse_state(self, values: dict[str, Any]) -> FileState:
-        values = {"call_id": self.state.call_id} | values
-        return FileState(**{name: values[name] for name in FileState.__slots__ if name in values})
+            self._restorer.rewind(self._log_ends.list_marks(restored, self._position[1]), restored.set_up_files)
+        self._restorer.rewind_databases(restored.databases)
 
     @override
     def restore(self, state: str) -> FileLosses:
         if self._phase is not _Phase.SEEKING:
             return FileLosses()
-        losses = self.cleared.finish_recovery() or FileLosses()
+        losses = self._restorer.finish_recovery() or FileLosses()
         with guard(Feature.REPEATED_FILES):
             values = json.loads(state or "{}")
-            self.state = self._parse_state(values)
+            self.state = FileState.parse(values, self.state.call_id)
             for listener in self.on_restore:  # A flush would replace the trackers' steps with those of this process.
                 listener()
             self.logs.expected = {*self.state.open_logs} - {*self.logs.list_streams().values()}
             self._find_lost_files()
-            self._find_lost_rows(has_record="ends" in values)
+            if "ends" in values and self._restored is not None and not is_volume_hanging():
+                self._log_ends.find_lost_rows(self.lost_rows, self.state, self._position[1])
         self._begin_training()
         return losses
 
     def _find_lost_files(self) -> None:
-        missing = {path for path in self.state.saved if not os.path.lexists(path)}
-        self._lost_with_pod = {path for path in missing if not self._was_removed(Path(path))}
+        self._lost_with_pod = self.state.find_lost_saves(self._history)
         if lost := list(filter(journal.is_state, self._lost_with_pod)):
             self._add_note(
                 f"files that the script wrote before the restored step are gone, such as {min(lost)}. "
                 "Only files on a volume survive the loss of a pod"
             )
 
-    def _find_lost_rows(self, *, has_record: bool) -> None:
-        if not has_record or self._restored is None or is_volume_hanging():
-            return
-        self.logs.flush()  # The set-up may have written a header again.
-        job_directory = os.environ.get(env.JOB_DIR, os.devnull) + os.sep
-        own = {path for path, (*_, is_own) in self.state.ends.items() if is_own}
-        self.lost_rows.find(self._list_marks(self.state), lambda path: path in own or path.startswith(job_directory))
-
-    def _list_marks(self, restored: FileState) -> dict[str, Mark]:
-        """Return where each log ended at the restored step."""
-        marks = {path: (size, digest) for path, (size, digest, _) in restored.ends.items()}
-        for path, (call_id, step) in self._history.list_started().items():
-            is_lost = step > self._position[1]
-            # What a rank has begun at the restored step is in its own record, unless that came after the snapshot.
-            if step == self._position[1] and self._history.has_started(path):
-                is_lost = path not in restored.ends
-            if is_lost and call_id == restored.call_id:
-                marks[path] = EMPTY
-        return marks
-
     def _read_files(self, found: dict[str, tuple[int, str, bool]], others: Records) -> None:
-        appended = [*self._history.list_own(Change.APPENDED), *self.logs.list_continued()]
-        earlier = self.state.ends
-        for path in [*dict.fromkeys([*earlier, *appended])][-_MAX_SAVED_PATHS:]:
-            if ".tfevents." not in path and not is_volume_hanging() and (mark := read_mark(path)):
-                is_own = path in self.logs.is_rewritten or self._started.get(path, (0, False))[1]
-                found[path] = *mark, is_own or (path in earlier and earlier[path][2])
+        self._log_ends.read(found, self.state.ends)
         if not is_volume_hanging():
             others.update(self.set_up_files.capture(found))
-
-    def _was_removed(self, path: Path) -> bool:
-        return any(self._history.find_earlier(Change.REMOVED, str(each)) for each in (path, *path.parents))
 
     def _begin_training(self) -> None:
         self._phase = _Phase.TRAINING
@@ -330,7 +261,7 @@ class FileWatcher(ScriptFiles):
         self.lost_rows.end_step()
         self.set_up_files.end_step()
         self.cleared.set_aside()
-        self.cleared.discard_last_versions()
+        self._restorer.discard_last_versions()
 
     @override
     def flush_shared_logs(self) -> None:
@@ -372,7 +303,7 @@ class FileWatcher(ScriptFiles):
             return False
         # An empty file is a marker. Nothing opens it, because the script only tests whether it exists.
         written = (path for path in self._history.list_written() if not journal.is_log_or_cache(path))
-        markers = (path for path in islice(written, _MAX_SAVED_PATHS) if os.path.lexists(path) and _is_empty(path))
+        markers = (path for path in islice(written, MAX_SAVED_PATHS) if os.path.lexists(path) and is_empty(path))
         return self.cleared.has_read_result or any(markers)
 
     @override
@@ -394,13 +325,6 @@ class FileWatcher(ScriptFiles):
         if record.current is not None and record.current.is_new_job:
             self._restored = None  # A script that insists on a new name protects the results of the earlier job.
         self.cleared.begin_set_up(record.current, num_calls=self._position[0])
-
-
-def _is_empty(path: str) -> bool:
-    try:
-        return not Path(path).stat().st_size
-    except OSError:
-        return True
 
 
 WATCHER = FileWatcher(FileHistory(), OpenLogs())
