@@ -26,7 +26,7 @@ OTHER_NAMES = {
     "transformers": "_auto_class _checkpoint_conversion_mapping _commit_hash _eval_dataloaders _from_model_config "
     "_hf_peft_config_loaded _init_weights _initial_global_step _inner_training_loop _is_hf_initialized "
     "_keys_to_ignore_on_save _peft_config _pp_plan _tp_plan _weight_conversions _save _save_rng_state",
-    "datasets": "_indices _starting_state_dict _state_dict",
+    "datasets and pandas": "_data _fingerprint _indices _mgr _starting_state_dict _state_dict _update_inplace",
     "DeepSpeed, h5py and Opacus": "_load_checkpoint _hl _current_grad_sample _generate_noise",
     "tensorboardX and Weights & Biases": "_closed _event_queue _worker _is_finished",
     "OmegaConf": "_get_root",

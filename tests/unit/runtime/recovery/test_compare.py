@@ -42,7 +42,7 @@ from torch.utils.data import DataLoader, Dataset, Subset, TensorDataset
 from disttrain_contract import env
 from disttrain_runtime.rank.checks import Deviation
 from disttrain_runtime.recovery.state.exempt import is_exempt
-from disttrain_runtime.recovery.tracking import adapters, plain
+from disttrain_runtime.recovery.tracking import adapters, tables
 from disttrain_runtime.recovery.tracking.carried import Export
 from support.harness.tracked_state import Process
 
@@ -366,7 +366,7 @@ def test_large_new_dataset_is_named_unless_it_is_built_again(monkeypatch, is_bui
     def advance(owner, step):
         owner.value = TensorDataset(torch.full((100**step,), step))
 
-    monkeypatch.setattr(plain, "MAX_DATA_BYTES", 1000)
+    monkeypatch.setattr(tables, "MAX_DATA_BYTES", 1000)
     old, named = train(lambda: None, advance, 2)
     _, *problems = recover(lambda: None, old, lambda owner: is_built_again and advance(owner, 2))
     assert (named, *problems) == ({}, {}, [] if is_built_again else DOUBTS)

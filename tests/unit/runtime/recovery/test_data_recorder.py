@@ -381,6 +381,16 @@ def test_augmentation_is_not_a_wrong_position() -> None:
     rank.checks.add_not_restored.assert_called_once_with("the random augmentation of batch['image']", kind="random")
 
 
+@pytest.mark.parametrize("done", [1, 4])
+def test_other_labels_are_not_augmentation(done: int) -> None:
+    def create(offset: int) -> Rank:
+        return Rank(Samples(lambda index: {"id": index, "label": index + offset}))
+
+    (rank := create(1)).resume(create(0).train(1)[1][done])
+    rank.checks.add_not_restored.assert_not_called()  # That would let the repeated steps differ.
+    rank.checks.add_unchecked.assert_called_with("the data in batch['label'], which differs when it is loaded again")
+
+
 @pytest.mark.parametrize("done", [0, 1, 4])
 def test_noise_in_all_fields_is_not_a_wrong_position(done: int) -> None:
     def create() -> Rank:

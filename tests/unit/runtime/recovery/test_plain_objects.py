@@ -19,7 +19,7 @@ from torch import distributions, nn
 from torch.utils.data import ConcatDataset, DataLoader, DistributedSampler, Subset, TensorDataset
 
 from disttrain_runtime.rank.checks import Deviation
-from disttrain_runtime.recovery.tracking import adapters, plain
+from disttrain_runtime.recovery.tracking import adapters, tables
 from disttrain_runtime.recovery.tracking.encoding import Encoded
 from disttrain_runtime.recovery.tracking.graph import ObjectGraph
 from support.harness.tracked_state import Process, restart
@@ -141,7 +141,7 @@ def test_new_subset_refers_to_the_pool_that_only_its_predecessor_held():
 
 
 def test_large_new_dataset_is_not_copied(monkeypatch):
-    monkeypatch.setattr(plain, "MAX_DATA_BYTES", 1000)
+    monkeypatch.setattr(tables, "MAX_DATA_BYTES", 1000)
     process = Process(lambda: None)
     for dataset in (create_pool(), Subset(range(4), [0]), create_pool()):
         process.owner.value = dataset

@@ -7,6 +7,8 @@ An epoch depends on two versions: the sampler and the workers read the members w
 without workers reads them for each batch. `DataRecorder` therefore puts back the former before it opens the loader,
 and the later changes after the first batch.
 
+A table that training has created is carried too, because a script that computes it again has other weights by then.
+
 After a resize, an assignment may hold one rank's share of the data. It is then only repeated for a member whose first
 value is the same as in the process that has made it.
 """
@@ -14,6 +16,7 @@ value is the same as in the process that has made it.
 from __future__ import annotations
 
 import copy
+import logging
 import threading
 import weakref
 from collections.abc import Collection, MutableMapping
@@ -33,6 +36,7 @@ from disttrain_runtime.rank.checks import Deviation, RecoveryChecks
 from disttrain_runtime.recovery.data.attributes import list_parts
 from disttrain_runtime.recovery.data.digests import digest_contents
 from disttrain_runtime.recovery.state.rank_state import from_bytes, join_parts, split_parts, to_bytes
+from disttrain_runtime.recovery.tracking import tables
 from disttrain_runtime.recovery.tracking.contents import read_contents
 from disttrain_runtime.recovery.tracking.credentials import encrypt_text
 from disttrain_runtime.recovery.tracking.encoding import Decoder, Encoded, Encoder
@@ -43,6 +47,8 @@ from disttrain_runtime.recovery.tracking.shares import digest_sample
 from disttrain_runtime.serialization.digests import summarize_names
 from disttrain_runtime.torch_compat.tensors import get_version
 
+logger = logging.getLogger(__name__)
+
 _MAX_BYTES = 16 * 1024 * 1024
 _MAX_NUMBERS = 1_000_000
 _MAX_WATCHED_NUMBERS = 65_536
@@ -50,6 +56,8 @@ _MAX_ITEMS = 256
 """A longer container of anything but numbers holds samples."""
 _MAX_SAMPLED_ITEMS = 8
 _NUMBERS = (int, float)
+_ROWS = "rows()"
+"""The name of the member that stands for all rows of a table."""
 
 
 class Member(NamedTuple):
@@ -79,6 +87,7 @@ class _Owner:
     recent: dict[str, bool] = field(default_factory=dict)
     counters: set[str] = field(default_factory=set)
     is_cache: bool = False
+    is_from_training: bool = False
 
     def copy(self) -> _Owner:
         return replace(self, earlier=dict(self.earlier), recent=dict(self.recent))
@@ -180,6 +189,26 @@ class Assignments:
             owner.earlier |= {name: flag or owner.earlier.get(name, False) for name, flag in owner.recent.items()}
             owner.recent = {}
         self._at_start = self._read(is_recent=False)
+        for path, table in self._list_new_tables().items():
+            if path not in self._at_start and (member := _encode_rows(table)):
+                self._at_start[f"{path}.{_ROWS}"] = member
+
+    def _list_new_tables(self) -> dict[str, Any]:
+        caches = tuple(f"{path}." for path, owner in self._owners.items() if owner.is_cache)
+        parts = {path: owner.reference() for path, owner in self._owners.items() if owner.is_from_training}
+        return {path: part for path, part in parts.items() if _is_new_table(part) and not path.startswith(caches)}
+
+    def _restore_rows(self, path: str, saved: Member) -> None:
+        """Leave a table of the set-up to its variable, and a rank's own share after a resize to the script."""
+        if self._is_resharded or not _is_new_table(table := self._owners[path].reference()):
+            return
+        self._owners[path].is_from_training = True
+        if (live := _encode_rows(table)) is None or live.digest != saved.digest:
+            try:
+                tables.replace_rows(table, tables.current.build(*_decode(saved.data)[0]))
+                self.has_written = True
+            except Exception:  # An edit may have changed the datasets of the set-up. The batches then decide.
+                logger.warning("the rows of the loader's %s cannot be restored", path.lstrip("."), exc_info=True)
 
     @property
     def has_recent(self) -> bool:
@@ -192,8 +221,8 @@ class Assignments:
         if loader is not None and threading.current_thread() is threading.main_thread():
             self.scan(loader)
             self._latest = self._read(is_recent=True)
-        tables = [{key: tuple(each) for key, each in members.items()} for members in (self._at_start, self._latest)]
-        return [*tables, self._has_news and bool(self._latest)]
+        saved = [{key: tuple(each) for key, each in members.items()} for members in (self._at_start, self._latest)]
+        return [*saved, self._has_news and bool(self._latest)]
 
     def load(self, saved: list[Any] | None, *, is_resharded: bool = False) -> None:
         """Take over the result of `capture`, or forget all values. Each rank may now have another share of the data."""
@@ -222,6 +251,9 @@ class Assignments:
         for key, saved in sorted(members.items()):
             path, _, name = key.rpartition(".")
             if (owner := self._owners.get(path)) is None or (value := owner.reference()) is None:
+                continue
+            if name == _ROWS:
+                self._restore_rows(path, saved)
                 continue
             live = _encode(_list_members(vars(value)).get(name), name)
             # The script may have made the same assignment again, and other variables may refer to that value.
@@ -279,7 +311,7 @@ def _list_members(attributes: dict[str, Any]) -> dict[str, Any]:
 
 def _create_owner(value: Any, seen: dict[str, tuple[int, object]]) -> _Owner:
     origins = {name: digest_sample(member) for name, member in _list_members(vars(value)).items()}
-    return _Owner(weakref.ref(value), seen, origins)
+    return _Owner(weakref.ref(value), seen, origins, is_from_training=training_start.has_stepped)
 
 
 def _identify(value: Any, depth: int = 0) -> tuple[int, object]:
@@ -324,19 +356,49 @@ def _encode(value: Any, name: str) -> Member | None:
         return None
     with suppress(Exception):
         # Abridging keeps an object with a long table of samples from being encoded in full.
-        is_flat = kind is Kind.CONTAINER and len(value) > _MAX_ITEMS
-        encoded = Encoder(ObjectGraph({}, {}), _read_without_generators, abridge=not is_flat).encode("", value)
+        is_flat = tables.is_table(value) or (kind is Kind.CONTAINER and len(value) > _MAX_ITEMS)
+        encoded = Encoder(_create_graph(), _read_without_generators, abridge=not is_flat).encode("", value)
         if any(isinstance(each, nn.Parameter) for each in encoded.sources.values()):
             return None  # A copy would no longer follow the model.
         if not encoded.is_abridged and encoded.nbytes <= _MAX_BYTES and all(each.is_cpu for each in encoded.tensors):
-            complete = Encoder(ObjectGraph({}, {}), read_contents).encode("", value)
-            data = join_parts(encrypt_text(complete.text, name).encode(), *map(to_bytes, complete.tensors))
+            data = _join(Encoder(_create_graph(), read_contents).encode("", value), name)
             return Member(digest_contents([encrypt_text(encoded.text, name), *encoded.tensors]), data)
         if kind in (Kind.TENSOR, Kind.ARRAY):
             return Member(digest_contents(value))
     parts = _list_fixed_parts(value).values() if callable(value) or kind is Kind.CONTAINER else ()
     names = [getattr(part, "__qualname__", type(part).__qualname__) for part in parts if callable(part)]
     return Member(digest_contents(names)) if names else None
+
+
+def _is_new_table(table: Any) -> bool:
+    return tables.is_table(table) and not (tables.is_splits(table) or tables.current.is_initial(table))
+
+
+def _encode_rows(table: Any) -> Member | None:
+    """Return None for a table that is too large, or that has cells without a copy."""
+    with suppress(Exception):
+        if tables.current.is_small(table):
+            parts = tables.current.describe(table, has_format=False)
+            data = _join(Encoder(_create_graph(), read_contents).encode("", parts), _ROWS)
+            return Member(digest_contents(data), data)
+    return None
+
+
+def _create_graph() -> ObjectGraph:
+    graph = ObjectGraph({}, {})
+    graph.tables = tables.current
+    return graph
+
+
+def _join(encoded: Encoded, name: str) -> bytes:
+    return join_parts(encrypt_text(encoded.text, name).encode(), *map(to_bytes, encoded.tensors))
+
+
+def _decode(data: bytes) -> tuple[Any, bool]:
+    """Return the value in a result of `_join`, and whether it has placeholders."""
+    text, *tensors = split_parts(data)
+    decoder = Decoder(_create_graph(), torch.device("cpu"), {})
+    return decoder.decode("", Encoded(text.decode(), list(map(from_bytes, tensors)))), decoder.has_outputs
 
 
 def _read_without_generators(value: Any) -> Any:
@@ -346,11 +408,9 @@ def _read_without_generators(value: Any) -> Any:
 def _assign(attributes: dict[str, Any], name: str, member: Member) -> bool:
     """Decode a member, and return whether that has worked."""
     with suppress(Exception):  # It may have no data, or an edit may have removed its class.
-        text, *tensors = split_parts(member.data)
-        decoder = Decoder(ObjectGraph({}, {}), torch.device("cpu"), {})
-        new = decoder.decode("", Encoded(text.decode(), list(map(from_bytes, tensors))))
+        new, has_outputs = _decode(member.data)
         live: Any = _list_members(attributes).get(name)
-        if decoder.has_outputs:  # These are the credentials of an earlier job.
+        if has_outputs:  # These are the credentials of an earlier job.
             new, _ = fill_placeholders(new, live, ())
         kind = classify_type(type(new)) if type(new) is type(live) and not member.is_replaced else None
         if kind is Kind.CONTAINER:

@@ -469,6 +469,10 @@ class DataRecorder:
                 "ranks restart with new loaders"
             )
         differing = [] if resumed.match is Match.EQUAL else _list_differing(self._loads, _digest_last(resumed.batches))
+        # Persistent workers start anew in each attempt, and so does any generator that only they have.
+        is_comparable = not any(getattr(unwrap_loader(part), "persistent_workers", False) for part in self._loaders)
+        if resumed.match is Match.SAME_SAMPLES and is_comparable:
+            differing = _report_other_values(self._checks, differing, self._attempts)
         _report_position(self._checks, matches[group.rank], self.batches, differing)
         if not all(tracker.origin.is_known for tracker in self._passes):  # One batch may be equal by chance.
             self._checks.add_unchecked("the random state of the data loader's workers")
@@ -526,12 +530,14 @@ class DataRecorder:
 
         def needs_second_load(resumed: Resumed, worst: Match) -> bool:
             """Return whether any rank needs another load to tell random augmentation from other data. Collective."""
-            if worst is not Match.DIFFERENT or not source.can_reopen:
+            if worst not in (Match.SAME_SAMPLES, Match.DIFFERENT) or not source.can_reopen:
                 return False
-            is_untested = resumed.match is Match.DIFFERENT and len(self._attempts) == 1
-            return any(
-                group.all_gather_int(is_untested and _is_noisy(self._loads[-1], self._attempts, self._passes, resumed))
+            is_unclear = len(self._attempts) == 1 and (
+                _is_noisy(self._loads[-1], self._attempts, self._passes, resumed)
+                if resumed.match is Match.DIFFERENT
+                else resumed.match is Match.SAME_SAMPLES and not self.first_repeated  # A long way is not worth it.
             )
+            return any(group.all_gather_int(is_unclear))
 
         for method in methods:
             if method is Method.READ and self.first_repeated and group.is_rank_zero:
@@ -706,6 +712,20 @@ def _report_position(checks: RecoveryChecks, match: Match, batches: int, differi
         checks.add_passed(Check.DATA_POSITION)
         if differing:
             checks.add_not_restored(f"the random augmentation of {summarize_names(differing)}", kind=Deviation.RANDOM)
+
+
+def _report_other_values(
+    checks: RecoveryChecks, differing: Sequence[str], attempts: Sequence[Mapping[str, int]]
+) -> list[str]:
+    """Report the differing fields on which two attempts agree, and return the others, which are random.
+
+    Such a field has other data, or its first read had failed. Only the repeated steps can tell these apart.
+    """
+    fixed = [name for name in differing if len(attempts) > 1 and attempts[-1].get(name) == attempts[-2].get(name)]
+    if fixed:
+        checks.named_loss = f"the data in {summarize_names(fixed)}"
+        checks.add_unchecked(f"{checks.named_loss}, which differs when it is loaded again")
+    return [name for name in differing if name not in fixed]
 
 
 def _list_differing(loads: Sequence[_Load], live: Mapping[str, int]) -> list[str]:

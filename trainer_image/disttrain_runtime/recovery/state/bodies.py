@@ -1,7 +1,7 @@
 """`Bodies` is the carrier of last resort, for an object of the set-up whose changes `Comparison` has found.
 
-It knows no library. It uses the state that a class gives to pickle, if that is plain data, or else a writable buffer.
-Both are written into the object that the next process has at the same place, so the stored data names no code.
+It uses the state that a class gives to pickle, if that is plain data, a writable buffer, or the rows of a small frame.
+All are written into the object that the next process has at the same place, so the stored data names no code.
 """
 
 from __future__ import annotations
@@ -16,6 +16,7 @@ import torch
 from disttrain_runtime.recovery.state.places import Place
 from disttrain_runtime.recovery.state.rank_state import from_bytes, to_bytes
 from disttrain_runtime.recovery.state.reading import find_native_base, find_summary
+from disttrain_runtime.recovery.tracking import tables
 from disttrain_runtime.recovery.tracking.classes import has_native_state, has_pickle_state
 from disttrain_runtime.recovery.tracking.contents import read_contents
 from disttrain_runtime.recovery.tracking.encoding import Decoder, Encoded, Encoder
@@ -39,6 +40,8 @@ class Bodies:
         """Return whether a body can be carried, as far as that is known without reading it."""
         if place in self._refused:
             return False
+        if tables.is_frame(place.value):
+            return self._graph.tables.is_small(place.value)
         if _has_state(cls := type(place.value)):
             # The metaclass of a binding such as pybind11 lets `__setstate__` only construct an object.
             return type(cls).__module__ in ("builtins", "abc")
@@ -52,7 +55,8 @@ class Bodies:
         if (last := self._summarized.get(place)) and last[0] == digest:
             return last[1]
         try:
-            encoded = Encoder(self._graph, read_contents).encode(_name(place), _read_state(place.value))
+            read = self._graph.tables.describe if tables.is_frame(place.value) else _read_state
+            encoded = Encoder(self._graph, read_contents).encode(_name(place), read(place.value))
         except Exception:  # An object may refuse in any way.
             self._refused.add(place)
             return None
@@ -63,7 +67,9 @@ class Bodies:
     def write(self, place: Place, encoded: Encoded) -> None:
         """Put the result of another process's `read` in place. The object may refuse it with any error."""
         value, state = place.value, Decoder(self._graph, self._device).decode(_name(place), encoded)
-        if _has_state(type(value)):
+        if tables.is_frame(value):
+            tables.replace_rows(value, self._graph.tables.build(*state))
+        elif _has_state(type(value)):
             value.__setstate__(state)
         elif type(value) is contextvars.ContextVar:
             value.set(state)

@@ -26,12 +26,12 @@ from disttrain_runtime.recovery.state.bodies import Bodies
 from disttrain_runtime.recovery.state.carriers.base import classify_part
 from disttrain_runtime.recovery.state.places import PIPELINE, Place, Walk, serves_process
 from disttrain_runtime.recovery.state.reading import BODY, REDUCTION, Digester, UnreadableError
-from disttrain_runtime.recovery.tracking import plain
+from disttrain_runtime.recovery.tracking import plain, tables
 from disttrain_runtime.recovery.tracking.classes import get_table, has_native_state
 from disttrain_runtime.recovery.tracking.credentials import seal_digest
 from disttrain_runtime.recovery.tracking.encoding import Encoded
 from disttrain_runtime.recovery.tracking.graph import MISSING, ObjectGraph
-from disttrain_runtime.recovery.tracking.kinds import CONTAINERS
+from disttrain_runtime.recovery.tracking.kinds import CONTAINERS, Kind
 from disttrain_runtime.recovery.tracking.shares import digest_sample
 from disttrain_runtime.serialization.digests import summarize_names
 
@@ -55,11 +55,13 @@ class _Rule(enum.Enum):
     """It has changed only once, in the first step or from no value. The next process may do the same on first use."""
     NUMBERS = "numbers"
     """It is a numeric member of a dataset, which the script may compute again on its way to the position."""
+    TABLE = "table"
+    """It has replaced a table of the set-up, and has no copy. The script may build it again on its way."""
     RECORDS = "records"
     """It is another container in a dataset. Loading may have changed its items too."""
 
 
-_ENFORCED = frozenset({_Rule.STATE, _Rule.NUMBERS})
+_ENFORCED = frozenset({_Rule.STATE, _Rule.NUMBERS, _Rule.TABLE})
 """The rules under which a difference makes the state incomplete. Under the others, it is reported as unchecked."""
 _DATA_RULES: dict[object, _Rule] = {samples.read_numbers: _Rule.NUMBERS, samples.read_records: _Rule.RECORDS}
 
@@ -79,7 +81,7 @@ class _Member(NamedTuple):
     def is_new_data(self) -> bool:
         """Whether it is a dataset or a sampler in a variable of the script. One that is large has no carrier."""
         is_stream = issubclass(type(self.value), IterableDataset)
-        return plain.is_data(self.value) and not is_stream and self.place.has_own_members
+        return self.name != BODY and plain.is_data(self.value) and not is_stream and self.place.has_own_members
 
     @property
     def description(self) -> str:
@@ -95,7 +97,10 @@ class Comparison:
 
     def __init__(self, graph: ObjectGraph, is_restored: Callable[[object], bool], device: torch.device) -> None:
         self._bodies = Bodies(graph, device)
-        self._large = graph.data
+        self._large, self._tables = graph.data, graph.tables
+        variables = ((scope, *item) for scope in graph.scopes.values() for item in scope.read().items())
+        self._table_names = {scope.format_path(name) for scope, name, value in variables if tables.is_table(value)}
+        """The variables that begin with a table. A loop keeps its own in one namespace, under these names."""
         self._is_restored = is_restored
         walk = self._walk = Walk(graph, is_restored)
         self._places, self._paths = walk.places, walk.paths
@@ -111,6 +116,9 @@ class Comparison:
         for place in self._places:
             if place.due_at < math.inf:
                 self._record(place)
+            is_variable = place.path in graph.by_kind[Kind.FOREIGN]
+            if is_variable and tables.is_frame(place.value) and not self._tables.is_small(place.value):
+                self._unchecked[place] = f"{place.path} (only a few rows of a large frame are read)"
 
     def _record(self, place: Place) -> None:
         try:
@@ -127,6 +135,9 @@ class Comparison:
             place.due_at, self._unchecked[place] = math.inf, f"{place.path} (reading it raised {type(error).__name__})"
 
     def _digest(self, member: _Member, **options: bool) -> str:
+        if member.name == BODY and tables.is_frame(member.value):
+            is_read = not options and self._tables.is_small(member.value)
+            return tables.digest_frame(member.value) if is_read else str(digest_sample(member.value))
         if member.is_new_data and id(member.value) not in self._paths:
             return str(digest_sample(member.value))
         digester = Digester({} if member.place.read in _DATA_RULES else self._paths, **options)
@@ -145,7 +156,7 @@ class Comparison:
         found: list[tuple[_Member, str]] = []
         idle: dict[Place, float] = {}
         for place in self._walk.list_touched():
-            if place.due_at > now and not (is_deep and place.due_at < math.inf and has_native_state(type(place.value))):
+            if place.due_at > now and not (is_deep and place.due_at < math.inf and _is_known_state(place.value)):
                 continue
             began, changes = time.monotonic(), []
             with suppress(Exception):  # Another thread may be changing it.
@@ -196,7 +207,8 @@ class Comparison:
         if member.place.read in _DATA_RULES:
             return _DATA_RULES[member.place.read]
         if member.is_new_data:  # The script may build it again on its way to the position.
-            return _Rule.PREPARED
+            had_table = not self._table_names.isdisjoint([member.name, member.place.name(member.name)])
+            return _Rule.TABLE if had_table and tables.is_table(member.value) else _Rule.PREPARED
         is_random = classify_part(type(member.value)) is Deviation.RANDOM  # Its loss only changes the random numbers.
         if _is_held_by_script(member) and not is_random:
             last, value = self._held.get(member.key, (digest, None))
@@ -222,7 +234,7 @@ class Comparison:
         if self._num_reviews <= 1:
             self._prepared = {member.key for member, _ in rules}
             return {}
-        kinds = {_Rule.STATE: Deviation.INCOMPLETE, _Rule.LOADED: Deviation.UNCERTAIN}
+        kinds = {_Rule.STATE: Deviation.INCOMPLETE, _Rule.LOADED: Deviation.UNCERTAIN, _Rule.TABLE: Deviation.UNCERTAIN}
         return {member.description: kinds[rule] for member, rule in rules if rule in kinds}
 
     def _is_carried(self, member: _Member) -> bool:
@@ -293,6 +305,11 @@ class Comparison:
             if place.path == path and _DATA_RULES.get(place.read) is (rule if is_data else None):
                 return _Member(place, name, place.read_members().get(name)) if self._is_state(place, ()) else None
         return None
+
+
+def _is_known_state(value: object) -> bool:
+    """Return whether an object is no cache, so that each save must read it."""
+    return has_native_state(type(value)) or tables.is_frame(value)
 
 
 def _is_held_by_script(member: _Member) -> bool:

@@ -21,6 +21,7 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 from torch.utils.data import DataLoader, Dataset
 
+from disttrain_runtime.recovery.tracking.tables import is_table_class
 from disttrain_runtime.system.user_code import is_user_module
 
 
@@ -82,6 +83,8 @@ def find_exemption_of_name(name: str) -> Exemption | None:
 def find_exemption(cls: type) -> Exemption | None:
     """Return why the instances of a class may differ, or None if they may not."""
     if issubclass(cls, Tensor | nn.Module | Optimizer):  # They hold the weights, whichever library wraps them.
+        return None
+    if is_table_class(cls):  # The row `datasets` is for its streams, its builders and the parts of its tables.
         return None
     names = (f"{base.__module__}.{base.__qualname__}" for base in cls.__mro__)
     return next(filter(None, map(find_exemption_of_name, names)), None)

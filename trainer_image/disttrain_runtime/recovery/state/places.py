@@ -21,10 +21,10 @@ from torch.utils.data import DataLoader, Dataset, Sampler
 from disttrain_runtime.recovery.state import reading, samples
 from disttrain_runtime.recovery.state.exempt import is_client
 from disttrain_runtime.recovery.state.reading import BODY, REDUCTION
-from disttrain_runtime.recovery.tracking import holders
+from disttrain_runtime.recovery.tracking import holders, tables
 from disttrain_runtime.recovery.tracking.adapters import get_ignored_state
 from disttrain_runtime.recovery.tracking.classes import get_package, get_table, list_caches
-from disttrain_runtime.recovery.tracking.graph import BASE_ATTRIBUTES, MISSING, ObjectGraph, Scope
+from disttrain_runtime.recovery.tracking.graph import BASE_ATTRIBUTES, MISSING, TABLES, ObjectGraph, Scope
 from disttrain_runtime.recovery.tracking.kinds import CONTAINERS, Kind, classify_type, is_script_module
 from disttrain_runtime.recovery.tracking.mapped import is_mapped
 from disttrain_runtime.recovery.tracking.watchers import have_same_items
@@ -128,7 +128,7 @@ class Walk:
         self._is_restored = is_restored
         self.places: list[Place] = []
         self.paths: ChainMap[int, str] = ChainMap({}, graph.paths)
-        self._scopes = {id(scope.owner): scope for scope in graph.scopes.values()}
+        self._scopes = {id(scope.owner): scope for scope in graph.scopes.values() if TABLES not in scope.path}
         self._kinds = {id(value): kind for kind, objects in graph.by_kind.items() for value in objects.values()}
         self._queue: deque[tuple[str, Any, Place | None]] = deque()
         self._untouched: dict[Place, tuple[tuple[Any, ...], list[Any]]] = {}
@@ -137,7 +137,7 @@ class Walk:
         seen = {id(MISSING), *self._datasets}
         for scope in graph.scopes.values():  # The other scopes are the attributes of objects that get a place.
             owner = graph.find_owner(scope)
-            if scope.names is not None and isinstance(scope.owner, dict | type):
+            if scope.path.endswith(TABLES) or (scope.names is not None and isinstance(scope.owner, dict | type)):
                 self._add(Place(scope.path, scope, read=Scope.read, scope=scope))
             elif (
                 scope.names is None and scope.path.endswith(_TABLE_ENDS) and issubclass(type(owner), nn.Module | Tensor)
@@ -166,13 +166,8 @@ class Walk:
     def _visit(self, path: str, value: Any, parent: Place | None) -> None:
         cls: Any = type(value)
         kind = self._kinds.get(id(value))
-        if issubclass(cls, PIPELINE):
-            for name, dataset in samples.list_datasets(path, value):
-                if id(dataset) not in self._datasets:
-                    self._datasets.add(id(dataset))
-                    self.places += [
-                        Place(name, dataset, read=each) for each in (samples.read_numbers, samples.read_records)
-                    ]
+        if issubclass(cls, PIPELINE) or tables.is_table(value):
+            self._visit_data(path, value, parent)
             return
         scope = self._scopes.get(id(get_table(value))) or self._scopes.get(id(value))
         is_carried = kind in _CARRIED_KINDS or (kind is not None and holders.holds_data(value))
@@ -193,6 +188,16 @@ class Walk:
         has_body = has_body and cls is not memoryview  # The object that it shows has a place.
         is_own = parent.has_own_members if parent else path not in self._graph.library_paths
         self._add_object(Place(path, value, parent, scope=scope, ignored=ignored, has_body=has_body, is_own=is_own))
+
+    def _visit_data(self, path: str, value: Any, parent: Place | None) -> None:
+        # Among the tables, only a frame can change in place. Loading may change one that no scope has.
+        is_watched = id(value) in self._kinds or (parent is not None and parent.path.endswith(TABLES))
+        if tables.is_frame(value) and is_watched:
+            self.places.append(Place(path, value, parent, read=lambda _: {}, has_body=True, is_own=True))
+        for name, dataset in samples.list_datasets(path, value):
+            if id(dataset) not in self._datasets:
+                self._datasets.add(id(dataset))
+                self.places += [Place(name, dataset, read=f) for f in (samples.read_numbers, samples.read_records)]
 
     def _add_object(self, place: Place) -> None:
         is_container, table = issubclass(type(place.value), CONTAINERS), get_table(place.value)

@@ -35,7 +35,7 @@ def list_datasets(path: str, value: Any) -> Iterator[tuple[str, Dataset[Any]]]:
     elif issubclass(cls, ConcatDataset):
         for index, part in enumerate(getattr(value, "datasets", ())):
             yield from list_datasets(f"{path}.datasets[{index}]", part)
-    elif issubclass(cls, Dataset) and _is_constant_while_loading(cls):
+    elif issubclass(cls, Dataset) and is_constant_while_loading(cls):
         yield path, value
 
 
@@ -53,7 +53,7 @@ def read_records(dataset: Any) -> dict[str, Any]:
 
 
 @cache_by_class
-def _is_constant_while_loading(cls: type) -> bool:
+def is_constant_while_loading(cls: type) -> bool:
     """Return whether only training changes the instances. A dataset that fills a cache computes the same again."""
     if cls is TensorDataset:
         return True

@@ -13,6 +13,7 @@ the weights, a teacher, a queue of negatives, a counter. Read the modules in thi
 - `holders`: the contents of a byte array, a queue, or a file or a database in memory.
 - `outputs`: log files and the like inside an entry. `script_code` tells what depends on them.
 - `encoding`: an entry as JSON and tensors, without pickle.
+- `tables`: the same for a Hugging Face dataset or a pandas frame that training has created.
 - `credentials`: keeps tokens and passwords out of that JSON.
 - `shares`: keeps a rank's own datasets after a resize.
 - `storage`: lets tensors that shared memory share it again.

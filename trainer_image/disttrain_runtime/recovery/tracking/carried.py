@@ -415,6 +415,8 @@ def _name_tensors(tracker: StateTracker, labels: Iterable[str]) -> list[str]:
 
 
 def _is_tiny(entry: Encoded) -> bool:
+    if entry.has_tables:  # The way to the position may derive the next table from this one.
+        return not entry.is_abridged
     return not entry.is_abridged and len(entry.text) <= _TINY_TEXT and entry.nbytes - len(entry.text) <= _TINY_BYTES
 
 

@@ -37,7 +37,7 @@ from typing_extensions import override
 
 from disttrain_runtime.recovery.state.dtensors import describe_shard, get_local_tensor, is_dtensor
 from disttrain_runtime.recovery.state.rank_state import from_bytes, to_bytes
-from disttrain_runtime.recovery.tracking import holders, plain
+from disttrain_runtime.recovery.tracking import holders, plain, tables
 from disttrain_runtime.recovery.tracking.classes import (
     get_package,
     has_finalizer,
@@ -124,6 +124,8 @@ class Encoded:
     """The live tensors that decoding would create, by their labels. They are not saved."""
     has_outputs: bool = False
     """Whether decoding would create a `Placeholder`. This is not saved."""
+    has_tables: bool = False
+    """Whether it would create a table. This is not saved either."""
 
     @property
     def nbytes(self) -> int:
@@ -230,7 +232,9 @@ class Encoder:
         name = self._live.get(id(value))
         if name is not None and kind not in _COPIED_KINDS:
             return ["live", name]
-        if kind is Kind.RESOURCE and plain.can_copy(value, self._is_known):
+        if tables.is_table(value):
+            return self._encode_table(value)
+        if kind is Kind.RESOURCE and plain.can_copy(value, self._is_known, self._graph.tables):
             if issubclass(type(value), enum.Enum):
                 return _encode_value(value)
             if type(value) is weakref.ref:
@@ -238,8 +242,20 @@ class Encoder:
             kind = Kind.OBJECT
         elif kind in _OMITTED_KINDS and self._is_omitted is not None and self._is_omitted(value):
             return self._encode_output(value)
-        self._labels[id(value)] = (f"{self._name}#{len(self._labels) - self._first_label}", value)
+        self._add_label(value)
         return [*(["new"] if name is None else ["into", name]), *self._encode_new(value, kind)]
+
+    def _add_label(self, value: object) -> None:
+        self._labels[id(value)] = (f"{self._name}#{len(self._labels) - self._first_label}", value)
+
+    def _encode_table(self, value: Any) -> list[Any]:
+        if not plain.can_copy(value, self._is_known, self._graph.tables):
+            if self._is_omitted is not None and self._is_omitted(value):
+                return self._encode_output(value)
+            raise EncodingError(value)
+        self._add_label(value)
+        self._result.has_tables = True
+        return ["new", "table", self._encode(self._graph.tables.describe(value))]
 
     def _is_known(self, value: object) -> bool:
         return id(value) in self._graph.paths or id(value) in self._labels
@@ -650,6 +666,7 @@ class Decoder:
             "number": lambda dtype, data: sys.modules["numpy"].frombuffer(bytes.fromhex(data), dtype)[0],
             "array dtype": lambda name: sys.modules["numpy"].dtype(name),
             "native": self._decode_native,
+            "table": self._decode_table,
             "holder": lambda name, contents: holders.create(name, self._decode(contents)),
             "range": range,
             "time": datetime.datetime.fromisoformat,
@@ -714,6 +731,10 @@ class Decoder:
     def _decode_output(self, name: str, progress: int | str | None, path: str | None = None) -> Placeholder:
         self.has_outputs = True
         return Placeholder(name, progress, path)
+
+    def _decode_table(self, parts: Any) -> Any:
+        self.has_data = True
+        return self._graph.tables.build(*self._decode(parts))
 
     def _decode_weak(self, target: Any, callback: Any) -> Any:
         target, callback = self._decode(target), self._decode(callback)

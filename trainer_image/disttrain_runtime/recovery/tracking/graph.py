@@ -19,11 +19,12 @@ from dataclasses import dataclass
 from typing import Any
 
 from torch import Tensor, nn
-from torch.utils.data import DataLoader
+from torch.utils.data import DataLoader, Dataset, Subset
 
-from disttrain_runtime.recovery.tracking import lazy_imports, plain, positions
+from disttrain_runtime.recovery.state.samples import is_constant_while_loading
+from disttrain_runtime.recovery.tracking import lazy_imports, plain, positions, tables
 from disttrain_runtime.recovery.tracking.adapters import ModuleExtraState
-from disttrain_runtime.recovery.tracking.classes import list_caches, list_slots, read_closure
+from disttrain_runtime.recovery.tracking.classes import get_table, list_caches, list_slots, read_closure
 from disttrain_runtime.recovery.tracking.kinds import (
     DICTS,
     FROZEN_DICTS,
@@ -48,6 +49,10 @@ from disttrain_runtime.torch_compat.tensors import list_gradient_hooks
 
 MISSING: Any = object()
 """The value of a variable that does not exist."""
+IGNORED = "ignored["
+"""Begins the path of an object that the script has passed to `ignore_state`."""
+TABLES = ":tables"
+"""Ends the path of a scope with the tables in an object that is not entered."""
 _MEMBER_TABLES = (PARAMETER_TABLE, BUFFER_TABLE, MODULE_TABLE)
 BASE_ATTRIBUTES = frozenset(vars(nn.Module()))
 """The attributes that every module has: its mode, and its tables of members and hooks."""
@@ -131,6 +136,7 @@ class ObjectGraph:
         late: The paths that `add_plain` has added.
         plain: The paths of the objects that it has entered although `classify` takes them for resources.
         object_arrays: The NumPy arrays of objects that it has found, which are watched as large containers are.
+        tables: Copies the tables that training derives from those that it has found.
     """
 
     def __init__(self, excluded: Mapping[str, object], ignored: Mapping[str, Collection[str]]) -> None:
@@ -145,6 +151,7 @@ class ObjectGraph:
         self.late: set[str] = set()
         self.plain: set[str] = set()
         self.object_arrays: dict[str, Any] = {}
+        self.tables = tables.Sources({})
         self._ignored = ignored
         self._visited: set[object] = set()
         self._classes: deque[type] = deque()
@@ -155,6 +162,8 @@ class ObjectGraph:
             if type(value) not in SCALAR_TYPES and id(value) not in self.paths:
                 self._name(path, value)
         self.excluded_ids = set(self.paths)
+        self._holders = {path for path, value in self.objects.items() if is_script_module(type(value).__module__)}
+        """The excluded objects of the script's own classes, such as a data module."""
 
     def add(self, roots: Mapping[str, object]) -> None:
         """Walk from each root in turn. A root is entered whichever library it belongs to."""
@@ -194,12 +203,35 @@ class ObjectGraph:
             done.update(paths)
             for path in paths:
                 self._walk_foreign(deque(self._walk_members(list(self._enter_plain(path, self.objects[path])))))
+                self._enter_tables(path, self.objects[path])
             self.add_rest()
         del self.unentered[num_unentered:]  # Stored states number the objects in this list.
         for path in self.by_kind[Kind.ITERATOR].keys() - early:
             if positions.read_progress(self.objects[path]) is None:  # The comparison tells whether it advances.
                 self.remove(path)
         self.late = self.objects.keys() - early
+        self.tables = tables.Sources(self.objects)
+
+    def _enter_tables(self, path: str, value: Any) -> None:
+        """Watch the tables that no other scope has, as those of a dataset, a data module or a trainer."""
+        cls: Any = type(value)
+        if path.startswith(IGNORED):
+            return
+        if tables.is_splits(value):
+            scope = Scope(path + TABLES, value)
+        elif path in self._ignored or path in self._holders or issubclass(cls, Dataset):
+            ignored = self._ignored.get(path)
+            members = (get_table(value) or {}).items()
+            names = [name for name, each in members if tables.is_table(each) and (ignored is None or name in ignored)]
+            # A dataset that replaces its own table holds the shard that it reads, which is a part of the position.
+            if not names or (issubclass(cls, Dataset) and not (cls is Subset or is_constant_while_loading(cls))):
+                return
+            scope = Scope(path + TABLES, value, names)
+        else:
+            return
+        for name, table in list(self._add_scope(scope)):
+            if id(table) not in self.paths:
+                self._name(name, table)
 
     def _enter_plain(self, path: str, value: Any) -> Iterable[tuple[str, Any]]:
         if issubclass(type(value), DataLoader) or plain.is_data(value):
@@ -301,6 +333,7 @@ class ObjectGraph:
     def _enter(self, path: str, value: Any, kind: Kind) -> Iterable[tuple[str, Any]]:
         if kind in (Kind.OBJECT, Kind.FOREIGN):
             ignored = list_caches(value) if kind is Kind.FOREIGN else self._ignored.get(path, ())
+            ignored = [*ignored, tables.FRAME_ROWS] if tables.is_frame(value) else ignored
             return self._enter_object(path, value, ignored)
         if kind is Kind.TENSOR:
             return self._enter_tensor(path, value)

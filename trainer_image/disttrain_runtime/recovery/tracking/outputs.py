@@ -26,7 +26,7 @@ from torch.optim import Optimizer
 from torch.utils.data import Sampler
 
 from disttrain_runtime.rank.checks import Deviation
-from disttrain_runtime.recovery.tracking import holders, plain, positions, script_code
+from disttrain_runtime.recovery.tracking import holders, plain, positions, script_code, tables
 from disttrain_runtime.recovery.tracking.classes import (
     get_package,
     has_finalizer,
@@ -50,6 +50,7 @@ from disttrain_runtime.recovery.tracking.kinds import (
     read_children,
     replace_items,
 )
+from disttrain_runtime.recovery.tracking.shares import digest_sample
 
 _OUTPUT_PACKAGES = (SERVICES - {"datasets", "deepspeed", "fsspec"}) | {"logging", "csv", "_csv", "contextlib"}
 OUTPUT_NAME = re.compile(
@@ -143,7 +144,8 @@ def fill_placeholders(
         if type(item) is Placeholder:
             return _fill_placeholder(item, own)
         is_new_data = plain.is_data(item) and type(own) is type(item) and id(item) not in known
-        if is_new_data and (_has_other_share(item, own) or (id(own) not in known and id(own) in list_data_in_use())):
+        is_built_again = is_new_data and id(own) not in known and not _has_other_rows(item, own)
+        if (is_new_data and _has_other_share(item, own)) or (is_built_again and id(own) in list_data_in_use()):
             return own
         if plain.is_data(item) and id(item) not in known and keeps_share(own, item):
             return own
@@ -152,7 +154,8 @@ def fill_placeholders(
             return _ABSENT if target is _ABSENT else MappingProxyType(target)
         kind = classify_type(cls := type(item))
         is_entered = item.dtype.kind == "O" if kind is Kind.ARRAY else kind in ENTERED
-        if id(item) in known or not (is_entered or (kind is Kind.RESOURCE and plain.is_plain_class(cls))):
+        is_entered = is_entered or (kind is Kind.RESOURCE and plain.is_plain_class(cls))
+        if id(item) in known or tables.is_table(item) or not is_entered:
             return item
         if id(item) in results:
             return results[id(item)]
@@ -176,6 +179,11 @@ def fill_placeholders(
 def _has_other_share(first: Any, second: Any) -> bool:
     names = ("rank", "num_replicas") if isinstance(first, Sampler) else ()
     return any(getattr(first, name, None) != getattr(second, name, None) for name in names)
+
+
+def _has_other_rows(first: Any, second: Any) -> bool:
+    """Return whether two tables differ, as they do if the script has computed one of them from other weights."""
+    return tables.is_table(first) and digest_sample(first) != digest_sample(second)
 
 
 def _fill_placeholder(placeholder: Placeholder, own: Any) -> Any:

@@ -23,7 +23,7 @@ from torch import nn
 from torch.utils.data import DataLoader, Dataset, IterableDataset, Sampler
 
 from disttrain_runtime.recovery.state.exempt import find_exemption, is_client
-from disttrain_runtime.recovery.tracking import holders
+from disttrain_runtime.recovery.tracking import holders, tables
 from disttrain_runtime.recovery.tracking.classes import (
     cache_by_class,
     find_instances,
@@ -34,8 +34,6 @@ from disttrain_runtime.recovery.tracking.classes import (
 from disttrain_runtime.recovery.tracking.kinds import DICTS, SCALAR_TYPES, Kind, classify, classify_type, list_values
 from disttrain_runtime.torch_compat.tensors import get_base
 
-MAX_DATA_BYTES = 16 * 1024 * 1024
-"""A new dataset with more bytes of its own is not copied for each snapshot. The script has to load it again."""
 _NUMBER_BYTES, _OBJECT_BYTES = 8, 128
 _MAX_PARTS = 256
 _LEAVES = (enum.Enum, logging.Logger, type(threading.Lock()), type(threading.RLock()))
@@ -66,11 +64,13 @@ def is_plain(value: object) -> bool:
 
 
 def is_data(value: object) -> bool:
-    """Return whether an object is a dataset or a sampler. `recovery.data` restores what changes inside of them."""
+    """Return whether an object is a dataset, a table or a sampler. `recovery.data` restores the changes in them."""
+    if tables.is_table(value):
+        return True
     return issubclass(type(value), Dataset | Sampler) and classify_type(type(value)) is Kind.RESOURCE
 
 
-def can_copy(value: object, is_known: Callable[[object], bool]) -> bool:
+def can_copy(value: object, is_known: Callable[[object], bool], sources: tables.Sources) -> bool:
     """Return whether another process can build a new object of the kind `RESOURCE` from its attributes.
 
     `is_known` returns whether the other process has an object already, so that it is not copied.
@@ -78,17 +78,19 @@ def can_copy(value: object, is_known: Callable[[object], bool]) -> bool:
     if type(value) is weakref.ref:
         callback = value.__callback__
         return is_known(value()) and is_weak_callback(callback) and (callback is None or is_known(callback))
-    if not is_plain_class(type(value)):
+    if not (is_plain_class(type(value)) or tables.is_table(value)):
         return issubclass(type(value), enum.Enum)
-    room = MAX_DATA_BYTES if is_data(value) else float("inf")
+    room = tables.MAX_DATA_BYTES if is_data(value) else float("inf")
     members: list[Any] = [value]
     seen = {id(value)}
     for member in members:
         kind = classify(member)
-        if kind in (Kind.TENSOR, Kind.ARRAY):
-            room -= 0 if kind is Kind.TENSOR and is_known(get_base(member)) else _count_bytes(member)
-        if (children := _list_children(member, kind)) is None:
+        is_table = tables.is_table(member)
+        size = sources.count_bytes(member) if is_table else _count_bytes(member, kind, is_known)
+        children = sources.list_parts(member) if is_table else _list_children(member, kind)
+        if children is None or (is_table and size > tables.MAX_DATA_BYTES):
             return False
+        room -= size
         classes = set(map(type, children))
         if (room := room - len(children) * (_NUMBER_BYTES if classes <= {int, float} else _OBJECT_BYTES)) < 0:
             return False
@@ -107,7 +109,9 @@ def is_weak_callback(callback: object) -> bool:
     return callback is None or (is_function and callback.__module__ in ("weakref", "_weakrefset"))
 
 
-def _count_bytes(value: Any) -> int:
+def _count_bytes(value: Any, kind: Kind, is_known: Callable[[object], bool]) -> int:
+    if kind not in (Kind.TENSOR, Kind.ARRAY) or (kind is Kind.TENSOR and is_known(get_base(value))):
+        return 0
     return int(value.numel() * value.element_size() if hasattr(value, "numel") else value.nbytes)
 
 

@@ -13,7 +13,7 @@ from torch.optim import Optimizer
 
 from disttrain_runtime.recovery.tracking import kinds
 from disttrain_runtime.recovery.tracking.adapters import StateDict, get_ignored_state, get_registered_state
-from disttrain_runtime.recovery.tracking.graph import ObjectGraph, is_script_function
+from disttrain_runtime.recovery.tracking.graph import IGNORED, ObjectGraph, is_script_function
 from disttrain_runtime.system.lookups import reusable
 from disttrain_runtime.torch_compat.ddp import list_communication_hooks
 from disttrain_runtime.torch_compat.fsdp import list_sharded_parameters
@@ -114,7 +114,7 @@ def walk_roots(roots: StateRoots) -> ObjectGraph:
     if (numpy_random := sys.modules.get("numpy.random")) is not None:  # The client restores the global generators.
         excluded["numpy.random"] = getattr(numpy_random.get_state, "__self__", None)
     excluded |= {f"{name}.owner": value.owner for name, value in registered.items() if isinstance(value, StateDict)}
-    excluded |= {f"ignored[{index}]": value for index, value in enumerate(get_ignored_state())}
+    excluded |= {f"{IGNORED}{index}]": value for index, value in enumerate(get_ignored_state())}
     ignored = dict(roots.ignored)
     late: dict[str, object] = {}
     for name, optimizer in roots.name_optimizers().items():

@@ -21,7 +21,7 @@ from weakref import WeakValueDictionary
 import xxhash
 
 from disttrain_contract.credentials import find_credential
-from disttrain_runtime.recovery.tracking import plain
+from disttrain_runtime.recovery.tracking import plain, tables
 from disttrain_runtime.recovery.tracking.classes import read_attributes
 from disttrain_runtime.recovery.tracking.credentials import has_secret_name
 from disttrain_runtime.recovery.tracking.graph import ObjectGraph
@@ -53,6 +53,11 @@ class Shares:
         saved = json.loads(origins).items() if is_resized else None
         self._changed = None if saved is None else {path for path, each in saved if self._origins.get(path) != each}
 
+    @property
+    def is_resized(self) -> bool:
+        """Whether the state of the last `begin_load` is from a group of another size."""
+        return self._changed is not None
+
     def note_copies(self, values: Iterable[Any]) -> None:
         """Note the datasets and samplers that a load has created, which a later load may replace."""
         for value in values:
@@ -83,6 +88,9 @@ def _list_sample(value: Any, depth: int, skipped: Container[int]) -> Iterator[ob
     yield value if type(value) in (bool, int, float, range) else type(value).__name__
     if type(value) is str:  # It may be a whole corpus.
         yield () if find_credential(start := value[:_MAX_ITEMS]) else (len(value), start)
+    elif tables.is_table(value):
+        for cell in tables.list_sample(value):
+            yield from _list_sample(cell, _MAX_SAMPLED_DEPTH - 1, skipped)
     elif kind in (Kind.TENSOR, Kind.ARRAY):
         yield tuple(value.shape), value[(slice(2),) * value.ndim].tolist()
     elif depth < _MAX_SAMPLED_DEPTH:

@@ -23,7 +23,7 @@ from disttrain_runtime.recovery.state.carriers.state_dicts import StateDicts
 from disttrain_runtime.recovery.state.carriers.streams import Contents, OpenedFiles, Positions
 from disttrain_runtime.recovery.state.carriers.tensors import Tensors
 from disttrain_runtime.recovery.state.carriers.variables import Variables
-from disttrain_runtime.recovery.tracking import holders, kinds, outputs, plain
+from disttrain_runtime.recovery.tracking import holders, kinds, outputs, plain, tables
 from disttrain_runtime.recovery.tracking.adapters import ExternalParameters, Modes
 from disttrain_runtime.recovery.tracking.clocks import ClockChange, describe_clock
 from disttrain_runtime.recovery.tracking.contents import read_contents
@@ -43,6 +43,7 @@ Losses = dict[str, Deviation]
 """The kind of each loss, by a noun phrase that describes it."""
 MODES = "training modes"
 _OTHER_OPTIMIZERS = "the other optimizers"
+_SHARE = "(it may depend on the number of ranks)"
 _MISFITS = (LookupError, TypeError, ValueError, AttributeError)
 
 
@@ -121,6 +122,7 @@ class StateTracker:
         if auxiliary := [p for optimizer in own for p in list_parameters(optimizer) if id(p) not in known]:
             graph.add({"the gradients outside the model": ExternalParameters(auxiliary, tuple)})
         graph.add_plain()
+        tables.current = graph.tables
         if roots.has_modes:
             graph.add({MODES: Modes(list(graph.list_modules().values()), parameters)})
         return {graph.paths[id(parameter)]: parameter for parameter in parameters}, external
@@ -205,7 +207,8 @@ class StateTracker:
             lost[f"{self.describe(key)} (its owner has created something that cannot be copied)"] = kind
         if keys is None:
             self.covered, self.copied_ids = covered, encoder.list_new_ids(object)
-            self.has_copied_data = bool(encoder.list_new_ids(Dataset) or encoder.list_new_ids(Sampler))
+            has_tables = any(entry.has_tables for entry in encoded.values())
+            self.has_copied_data = has_tables or bool(encoder.list_new_ids(Dataset) or encoder.list_new_ids(Sampler))
         return encoded, lost
 
     def _weigh(self, key: str, kind: Deviation) -> Deviation:
@@ -293,7 +296,7 @@ class StateTracker:
 
         def keeps_share(key: str, own: Any, copy: Any) -> bool:
             if is_kept := self.shares.is_own_share(own, copy):
-                failures[f"{self.describe(key)} (it may depend on the number of ranks)"] = Deviation.CHOSEN
+                failures[f"{self.describe(key)} {_SHARE}"] = Deviation.CHOSEN
             return is_kept
 
         def decode(key: str, encoded: Encoded) -> Any:
@@ -316,8 +319,8 @@ class StateTracker:
         for key, write, encoded in writes:
             try:
                 write(key, encoded, decode)
-            except _MISFITS:
-                failures[self.describe(key)] = self._weigh(key, Deviation.INCOMPLETE)
+            except _MISFITS as error:
+                failures |= self._describe_misfit(key, error)
         # `load_state_dict` replaces the groups of an inner optimizer, which now has its tracked ones again. The outer
         # one must share these groups, or its scheduler would set learning rates that nothing uses.
         tracked = {id(new): old for o, groups in loaded for new, old in zip(groups, o.param_groups, strict=False)}
@@ -328,6 +331,11 @@ class StateTracker:
         self.tensors.accept(constants)
         self._forget_unreachable()
         return failures
+
+    def _describe_misfit(self, key: str, error: Exception) -> Losses:
+        if isinstance(error, tables.OtherSourceError) and self.shares.is_resized:
+            return {f"{self.describe(key)} {_SHARE}": Deviation.CHOSEN}
+        return {self.describe(key): self._weigh(key, Deviation.INCOMPLETE)}
 
     def _is_obsolete(self, key: str, entry: Encoded) -> bool:
         if key == _OTHER_OPTIMIZERS and key not in self.graph.objects:

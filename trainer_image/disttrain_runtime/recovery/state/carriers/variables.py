@@ -13,7 +13,7 @@ from typing_extensions import override
 from disttrain_runtime.rank.checks import Deviation
 from disttrain_runtime.recovery.state.carriers.base import Carrier, Decode, is_exhausted, raise_if_lost
 from disttrain_runtime.recovery.state.exempt import is_exempt
-from disttrain_runtime.recovery.tracking import holders, kinds, outputs, plain
+from disttrain_runtime.recovery.tracking import holders, kinds, outputs, plain, tables
 from disttrain_runtime.recovery.tracking.encoding import Encoded, Encoder, EncodingError
 from disttrain_runtime.recovery.tracking.graph import BASE_ATTRIBUTES, MISSING, ObjectGraph, count_hooks, is_inside
 from disttrain_runtime.recovery.tracking.kinds import Kind, classify
@@ -101,7 +101,9 @@ class Variables(Carrier):
             return any(not name.startswith("_") for name in set(dir(value)) - initial)
         is_new = value is not MISSING and id(value) not in self._graph.paths
         is_resource = is_new and classify(value) is Kind.RESOURCE and not outputs.has_contents(value)
-        return is_resource and not plain.can_copy(value, self._graph.is_known)
+        # A table is an entry even if it is too large, because a later one in its place may not be.
+        is_resource = is_resource and not tables.is_table(value)
+        return is_resource and not plain.can_copy(value, self._graph.is_known, self._graph.tables)
 
     @override
     def read(self, key: str, encoder: Encoder) -> Encoded | None:
@@ -112,8 +114,8 @@ class Variables(Carrier):
         is_omitted = outputs.is_output if scope.is_script else None
         if type(self._graph.find_owner(scope)) is SimpleNamespace:  # It has a loop's variables.
             is_omitted = outputs.is_resource
-        try:
-            return encoder.encode(key, value, is_omitted=is_omitted)
+        try:  # A table without a copy gets no placeholder, so that the comparison finds it.
+            return encoder.encode(key, value, is_omitted=None if tables.is_table(value) else is_omitted)
         except EncodingError as error:
             # The variable of a thread's queue is an entry if an earlier queue in it has outlived its thread.
             is_of_thread = holders.is_queue(value) and value not in self._own_queues
@@ -162,5 +164,6 @@ class Variables(Carrier):
     def reset(self) -> None:
         for key, value in self._undo.items():
             scope, name = self._graph.find_variable(key)
-            if classify(current := scope.get(name)) is not Kind.RESOURCE or current is MISSING:
+            is_kept = classify(current := scope.get(name)) is Kind.RESOURCE or tables.is_table(current)
+            if not is_kept or current is MISSING:
                 scope.set(name, value)
