@@ -166,7 +166,7 @@ class Sources:
                 row = 0
                 for chunk in column.iterchunks():
                     known = spans.setdefault(_locate(chunk), [])
-                    last = known[-1] if known else ["", "", 0, 0, 0]
+                    last: list[Any] = known[-1] if known else ["", "", 0, 0, 0]
                     if [*last[:2], last[2] + last[4], last[3] + last[4]] == [path, name, row, chunk.offset]:
                         last[4] += len(chunk)
                     else:
