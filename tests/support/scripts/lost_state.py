@@ -1,6 +1,7 @@
 """A loop that loses one kind of state in a recovery, or that is merely noisy. See `planned_faults` for FAULTS.
 
-hook: a gradient hook from step 11 on. offset: a position that only the kernel keeps. noise: other noise in each start.
+hook: a gradient hook with its handle from step 11 on. offset: a position that only the kernel keeps.
+noise: other noise in each start.
 spool: the files in the folders spool-RANK, which it removes. pruned: other parameters from step 11 on.
 draws: that position decides how many random numbers a step draws.
 timer, early-timer: rank 1 draws random numbers after each pause, behind the update or before the forward pass.
@@ -58,7 +59,7 @@ if save and os.path.exists(save[0]):
     optimizer.load_state_dict(saved["optimizer"])
     first = os.lseek(file, saved["step"], os.SEEK_SET)
     if kind == "hook" and first > 10:
-        layer.weight.register_hook(torch.sign)
+        handle = layer.weight.register_hook(torch.sign)
 
 for step in range(first + 1, 31):
     preview(step, "early-timer")
@@ -78,7 +79,7 @@ for step in range(first + 1, 31):
     elif kind == "noise":
         batch = batch * (1 + random.Random(f"{count_restarts()} {step}").random() / 10)
     elif kind == "hook" and step == 11:
-        layer.weight.register_hook(torch.sign)
+        handle = layer.weight.register_hook(torch.sign)
     elif kind == "pruned" and step == 11:
         torch.nn.utils.prune.l1_unstructured(layer, "weight", 0.5)
     if kind.startswith("augmented"):

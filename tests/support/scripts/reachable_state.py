@@ -44,12 +44,16 @@ def compute_errors(inputs):
 
 
 def train(optimizer, compute=compute_errors):
-    loader, step = DataLoader(rows, 4), 0
+    loader, step, scheduler = DataLoader(rows, 4), 0, None
     for epoch in range(3):
         if epoch == 1 and case == "second_optimizer":
             optimizer = torch.optim.SGD(model.parameters(), 0.05, momentum=0.9)
         if epoch == 1 and case == "second_hook":
-            layers[0].weight.register_hook(lambda gradient: gradient.tril())
+            _handle = layers[0].weight.register_hook(lambda gradient: gradient.tril())
+        if epoch == 1 and case == "second_phase":
+            optimizer = torch.optim.SGD(model.parameters(), 0.05, momentum=0.9)
+            scheduler = torch.optim.lr_scheduler.LambdaLR(optimizer, lambda count: 0.9**count)
+            layers[0].weight.register_hook(lambda gradient: gradient / 2)
         for batch in loader:
             step += 1
             reach(step)
@@ -57,6 +61,8 @@ def train(optimizer, compute=compute_errors):
             if optimizer is not None:
                 optimizer.step()
                 optimizer.zero_grad()
+            if scheduler is not None:
+                scheduler.step()
 
 
 def train_on_file(optimizer):

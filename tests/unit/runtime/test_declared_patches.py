@@ -32,6 +32,7 @@ ALLOWED = {
         "rank/import_hooks.py": "module.__loader__ spec.__class__",
         "recovery/snapshots/pinned_file.py": "cls._is_trusted",
         "recovery/tracking/adapters.py": "module.training",
+        "recovery/tracking/functions.py": "RemovableHandle.next_id",
         "recovery/tracking/graph.py": "self.owner.name",
         "task/strategies/extra_state.py": "module.get_submodule(path).attribute",
         "task/strategies/trials.py": "module.training",

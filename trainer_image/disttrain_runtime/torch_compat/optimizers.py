@@ -9,7 +9,7 @@ from contextlib import contextmanager
 from typing import Any
 
 from torch import Tensor
-from torch.optim import Optimizer
+from torch.optim import Optimizer, lr_scheduler
 from torch.optim.optimizer import (
     _global_optimizer_post_hooks,
     _global_optimizer_pre_hooks,
@@ -52,6 +52,13 @@ def pop_stepped_optimizers() -> list[Optimizer]:
 def enable_step_hooks(optimizer: Optimizer) -> None:
     """Make the class of an optimizer that was created without its constructor run the step hooks."""
     optimizer._patch_step_function()
+
+
+def has_step_wrapper(optimizer: Optimizer) -> bool:
+    """Return whether a scheduler has wrapped the class's `step`, which only serves to warn about the order of calls."""
+    step = vars(optimizer).get("step")
+    is_wrapper = getattr(getattr(step, "__code__", None), "co_filename", None) == lr_scheduler.__file__
+    return is_wrapper and getattr(step, "__wrapped__", None) is type(optimizer).step
 
 
 def list_hook_tables(optimizer: Optimizer) -> list[str]:

@@ -19,7 +19,16 @@ def recover(folder, case, **settings):
 
 
 @pytest.mark.parametrize(
-    "case", ["library_state", "only_in_backward", "periodic_averaging", "second_optimizer", "open_file", "power_sgd"]
+    "case",
+    [
+        "library_state",
+        "only_in_backward",
+        "periodic_averaging",
+        "second_optimizer",
+        "second_phase",
+        "open_file",
+        "power_sgd",
+    ],
 )
 def test_loop_is_exact(case, tmp_path):
     job, control = recover(tmp_path, case)

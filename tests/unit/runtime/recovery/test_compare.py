@@ -171,7 +171,7 @@ KINDS = {
 }
 
 NOT_CARRIED = {
-    "regular expression", "function", "partial", "attribute of a dict", "structure with an address",
+    "regular expression", "partial", "attribute of a dict", "structure with an address",
     "structure in a long list", "WeakKeyDictionary", "SimpleQueue", "ConfigParser", "hash", "generator",
 }  # fmt: skip
 

@@ -335,7 +335,7 @@ def open_once(c):
             lambda _: None,
             lambda c: assign(c, "value", StandardScaler(copy=[np.zeros(1), open_log()])).with_mean,
         ),
-        (lambda _: None, lambda c: assign(c, "value", lambda: 1)()),
+        (lambda _: None, lambda c: assign(c, "value", eval("lambda: 1"))()),
         (lambda _: False, open_once),
         (lambda _: [], lambda c: c.value.append({"file": open_log()}) or 0),
         (lambda _: torch.full((5_000_000,), random.random()), lambda c: 0),
@@ -343,7 +343,7 @@ def open_once(c):
     ids=[
         "iterator",
         "new foreign object with a file",
-        "function",
+        "function without source",
         "flag of a file",
         "list with a file",
         "large random constant",
@@ -380,11 +380,6 @@ def in_step(step, act, create=lambda _: None):
     return create, advance
 
 
-def replace_hook(c):
-    c.model._forward_hooks.clear()
-    c.model.register_forward_hook(lambda *_: None)
-
-
 @pytest.mark.parametrize("hook", [ignore_call, make_library_hook("sklearn.base")], ids=["script", "library"])
 @pytest.mark.parametrize(
     ("find_register", "owner"),
@@ -410,15 +405,11 @@ def test_late_hook_is_named_early(find_register, owner, hook):
 @pytest.mark.parametrize(
     "kind",
     [
-        in_step(2, lambda c: c.model.bias.register_hook(torch.sign)),
-        in_step(2, lambda c: c.model.bias.register_hook(partial(torch.clamp, min=0))),
         in_step(2, lambda c: c.model.bias.register_hook(torch.Tensor.sign)),
-        in_step(2, lambda c: c.model.bias.register_hook(torch.ones(4).mul)),
         in_step(2, lambda c: prune.identity(c.model, "bias")),
-        in_step(2, replace_hook, lambda model: model.register_forward_hook(ignore_call).id),
-        in_step(1, lambda c: c.optimizer.register_step_post_hook(ignore_call)),
+        in_step(1, lambda c: assign(c, "handle", c.optimizer.register_step_post_hook(ignore_call))),
     ],
-    ids=["function", "partial", "unbound method", "method", "pruning", "replaced", "first step"],
+    ids=["unbound method", "pruning", "first step"],
 )
 def test_other_changes_of_hooks_are_named_early(kind):
     train([rank := Rank(*kind)], 3)
@@ -454,8 +445,8 @@ def test_late_hook_of_a_wrapper_is_named():
     wrapper = nn.Sequential(model := nn.Linear(1, 1))
     state = CheckedState(CPU, "uid", RecoveryChecks(None, require_exact=False))
     state.track(StateRoots(models={"model": model}, excluded={"wrapper": wrapper}), 1)
-    wrapper.register_forward_hook(ignore_call)
-    assert [lost for lost, *_ in state.find_problems(1)] == ["the hooks of wrapper"]
+    with wrapper.register_forward_hook(ignore_call):
+        assert [lost for lost, *_ in state.find_problems(1)] == ["the hooks of wrapper"]
 
 
 def test_object_of_the_trainers_package_is_carried(tmp_path, monkeypatch):

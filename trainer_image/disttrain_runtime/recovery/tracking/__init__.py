@@ -14,6 +14,7 @@ the weights, a teacher, a queue of negatives, a counter. Read the modules in thi
 - `outputs`: log files and the like inside an entry. `script_code` tells what depends on them.
 - `encoding`: an entry as JSON and tensors, without pickle.
 - `tables`: the same for a Hugging Face dataset or a pandas frame that training has created.
+- `functions`: the parts of a function that training has created.
 - `credentials`: keeps tokens and passwords out of that JSON.
 - `shares`: keeps a rank's own datasets after a resize.
 - `storage`: lets tensors that shared memory share it again.
@@ -23,6 +24,6 @@ the weights, a teacher, a queue of negatives, a counter. Read the modules in thi
 - `contents`: reads and writes an object of any kind.
 - `classes`: the facts that a library's class reveals about its instances, such as that they are clients.
 - `other_optimizers`: optimizers that step although no root leads to them.
-- `untracked`, `hooks` and `schedules`: the parts of a set-up that training has replaced, which no load restores.
+- `untracked` and `schedules`: the parts of a set-up that training has replaced, which no load restores.
 - `adapters`: state that is reached through methods instead of attributes, including `register_state`.
 """

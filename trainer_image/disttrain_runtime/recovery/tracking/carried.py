@@ -18,6 +18,7 @@ from torch import Tensor
 
 from disttrain_runtime.errors import PeerGoneError, RecoveryError
 from disttrain_runtime.rank.checks import Check, Deviation, RecoveryChecks
+from disttrain_runtime.recovery.state.carriers.hooks import Hooks
 from disttrain_runtime.recovery.state.carriers.streams import Positions
 from disttrain_runtime.recovery.state.carriers.tensors import LARGE_BYTES
 from disttrain_runtime.recovery.state.compare import Claims, Comparison
@@ -31,7 +32,7 @@ from disttrain_runtime.recovery.tracking.library_generators import LibraryGenera
 from disttrain_runtime.recovery.tracking.optimizers import OptimizerState
 from disttrain_runtime.recovery.tracking.outputs import OUTPUT_NAME
 from disttrain_runtime.recovery.tracking.storage import SharedStorage
-from disttrain_runtime.recovery.tracking.tracker import Losses, StateRoots, StateTracker
+from disttrain_runtime.recovery.tracking.tracker import MISSING_FUNCTION, Losses, StateRoots, StateTracker
 from disttrain_runtime.serialization.digests import compute_checksums, digest_tensor, summarize_names
 from disttrain_runtime.serialization.host_copy import HostCopy
 from disttrain_runtime.serialization.parts import flatten_to_bytes
@@ -304,7 +305,8 @@ class CarriedState:
                 lost = self._load_and_compare(tracker, export)
                 for kind in dict.fromkeys(lost.values()):
                     names = [name for name in lost if lost[name] is kind]
-                    problems[summarize_names(names)] = misfit if kind is Deviation.INCOMPLETE else kind
+                    may_be_chosen = kind is Deviation.INCOMPLETE and not any(MISSING_FUNCTION in n for n in names)
+                    problems[summarize_names(names)] = misfit if may_be_chosen else kind
                 if names := self._generators.write(json.loads(export.generators).get(os.environ.get("RANK", "0"), [])):
                     lost_generators = f"the generator {summarize_names(names)}, whose owner training has created"
                     problems[lost_generators] = Deviation.RANDOM
@@ -323,6 +325,10 @@ class CarriedState:
 
     def compare(self, checks: RecoveryChecks, *, has_stepped: bool) -> None:
         """Compare what no carrier has loaded with its saved digests. Call this again until the first step has ended."""
+        if self.tracker is not None and has_stepped and (owners := self.tracker.hooks.list_repeated()):
+            repeated = f"the hooks of {summarize_names(owners)}, which the script has added a second time"
+            self._inherited[repeated] = Deviation.INCOMPLETE
+            checks.add_not_restored(repeated, kind=Deviation.INCOMPLETE)
         if self.tracker is not None and self.comparison.expected:
             lost, doubts = self.comparison.compare(has_stepped=has_stepped)
             self._inherited |= lost
@@ -349,7 +355,8 @@ class CarriedState:
                 # The way to the position may read a file, a queue or an iterator again.
                 entries = {k: v for k, v in export.entries.items() if k in keys and not tracker.is_consumed(k)} | values
                 tracker.shares.begin_load(export.origins, is_resized=is_resized)
-                tracker.load({key: entry for key, entry in entries.items() if not key.endswith(Positions.suffix)}, {})
+                late = Positions.suffix, Hooks.suffix
+                tracker.load({key: entry for key, entry in entries.items() if not key.endswith(late)}, {})
                 tracker.convert_clocks(keys, export.clock)
 
     def report(self, export: Export, checks: RecoveryChecks) -> None:

@@ -1,6 +1,8 @@
 """Encodes values as JSON and tensors for another process that runs the same script.
 
 An object that existed before training is named by its path. A newer one is described by its class and its contents.
+A function is a name of code that the script has, and its variables. See `functions`.
+
 Unlike pickle, decoding imports nothing and calls no function that the data names, other than the
 `__tensor_unflatten__` of a tensor class and the `__setstate__` of an extension module's class or of Pillow's image.
 """
@@ -23,10 +25,10 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from decimal import Decimal
 from fractions import Fraction
-from functools import cache, cached_property
+from functools import cache, cached_property, partial
 from itertools import islice
 from pathlib import Path, PurePath
-from types import MappingProxyType
+from types import CellType, FunctionType, MappingProxyType, MethodType
 from typing import Any
 
 import torch
@@ -37,13 +39,14 @@ from typing_extensions import override
 
 from disttrain_runtime.recovery.state.dtensors import describe_shard, get_local_tensor, is_dtensor
 from disttrain_runtime.recovery.state.rank_state import from_bytes, to_bytes
-from disttrain_runtime.recovery.tracking import holders, plain, tables
+from disttrain_runtime.recovery.tracking import functions, holders, plain, tables
 from disttrain_runtime.recovery.tracking.classes import (
     get_package,
     has_finalizer,
     has_native_state,
     is_buffer,
     is_service,
+    read_closure,
     write_attributes,
 )
 from disttrain_runtime.recovery.tracking.columns import ColumnDecoder, ColumnEncoder, NotPlainError
@@ -71,7 +74,7 @@ from disttrain_runtime.recovery.tracking.watchers import list_parts
 from disttrain_runtime.serialization.parts import flatten_to_bytes, list_dense_parts
 from disttrain_runtime.serialization.places import Place, describe_place, find_device
 from disttrain_runtime.system.buffers import view_bytes
-from disttrain_runtime.torch_compat.optimizers import enable_step_hooks
+from disttrain_runtime.torch_compat.optimizers import enable_step_hooks, has_step_wrapper
 from disttrain_runtime.torch_compat.tensors import (
     DisableTorchFunctionSubclass,
     get_base,
@@ -141,6 +144,7 @@ class Encoder:
         get_anchors: Returns the tensors of the graph whose views are encoded as references.
         abridge: Whether to shorten long containers.
         live: Newer objects that the other process has too, by name. Their contents are encoded if they have any.
+        closures: Checks the variables of new functions. Without it, they are refused.
     """
 
     _MAX_HEX_BYTES: float = 64 * 1024
@@ -153,7 +157,10 @@ class Encoder:
         *,
         abridge: bool = False,
         live: Mapping[str, object] | None = None,
+        closures: functions.Closures | None = None,
     ) -> None:
+        self._closures = closures
+        self._is_in_function = False
         self._live = {id(value): name for name, value in (live or {}).items()}
         self._graph = graph
         self._read = read
@@ -180,6 +187,7 @@ class Encoder:
         """
         self._owner, self._is_omitted = owner, is_omitted
         self._name = name
+        self._is_service = is_service(type(value))
         self._first_label = len(self._labels)
         self._result = Encoded()
         try:
@@ -281,11 +289,8 @@ class Encoder:
         if kind is Kind.GENERATOR:
             place = isinstance(value, torch.Generator) and describe_place(value.device)
             return ["generator", _name_class(type(value)), place, self._encode(self._read(value))]
-        if kind is Kind.CONTAINER:
-            option = value.default_factory if isinstance(value, defaultdict) else None
-            option = self._encode(value.maxlen if isinstance(value, deque) else option)
-            items = self._encode_items(self._read(value), is_set=isinstance(value, set))
-            return ["container", _name_class(type(value)), option, items]
+        if kind in (Kind.FUNCTION, Kind.CONTAINER):
+            return self._encode_callable(value) if kind is Kind.FUNCTION else self._encode_container(value)
         if holders.is_copyable(value):
             if self.abridge and holders.is_large(value):
                 self._result.is_abridged = True
@@ -299,6 +304,48 @@ class Encoder:
         if kind in (Kind.OBJECT, Kind.FOREIGN) and not has_finalizer(type(value)):
             return ["object", _name_class(type(value)), self._encode_attributes(value, kind)]
         raise EncodingError(value)
+
+    def _encode_container(self, value: Any) -> list[Any]:
+        if functions.has_handles(value) and functions.is_hook_table(value):
+            for hook in value.values():  # The script could not remove the copy of such a hook.
+                if classify(hook) is Kind.FUNCTION and not self._graph.is_known(hook):
+                    raise EncodingError(hook)
+        option = value.default_factory if isinstance(value, defaultdict) else None
+        option = self._encode(value.maxlen if isinstance(value, deque) else option)
+        items = self._encode_items(self._read(value), is_set=isinstance(value, set))
+        return ["container", _name_class(type(value)), option, items]
+
+    def _encode_callable(self, value: Any) -> list[Any]:
+        # Training does not depend on a service, so an edit of its functions must not make the state incomplete.
+        if self._closures is None or self._is_service or not functions.is_allowed(value):
+            raise EncodingError(value)
+        # A library that keeps a module's `forward` in an attribute has wrapped it, and its wrapper is not carried.
+        if type(value) is MethodType and functions.name_library_method(value) == "forward" and not self._is_in_function:
+            raise EncodingError(value)
+        outer = self._is_omitted, self._is_in_function
+        self._is_omitted, self._is_in_function = None, True  # A load puts no output into a function.
+        try:
+            if type(value) is partial:
+                return ["partial", self._encode_items([value.func, value.args, value.keywords, dict(vars(value))])]
+            if name := functions.name_harmless(value):
+                return ["library function", *name]
+            if method := functions.name_library_method(value):
+                return ["library method", self._encode(value.__self__), method]
+            if type(value) is MethodType:
+                return ["method", self._encode(value.__func__), self._encode(value.__self__)]
+            return self._encode_function(value, self._closures)
+        except EncodingError:
+            raise EncodingError(value) from None
+        finally:
+            self._is_omitted, self._is_in_function = outer
+
+    def _encode_function(self, function: Any, closures: functions.Closures) -> list[Any]:
+        if type(function) is not FunctionType or (code := closures.name_code(function)) is None:
+            raise EncodingError(function)
+        cells = closures.add(function, self._name, self._labels)
+        new = {name for name, cell in zip(function.__code__.co_freevars, cells, strict=True) if cell is None}
+        variables = {name: value for name, value in read_closure(function).items() if name in new}
+        return ["function", *code, cells, self._encode_items([variables, *functions.read_members(function)])]
 
     def _can_copy_records(self, array: Any) -> bool:
         """Refuse a new view of a structured array, which would no longer share its memory."""
@@ -316,6 +363,8 @@ class Encoder:
     def _encode_attributes(self, value: Any, kind: Kind) -> Any:
         cls: type = type(value)
         attributes = self._read(value)
+        if issubclass(cls, Optimizer) and has_step_wrapper(value):
+            attributes = {name: item for name, item in attributes.items() if name != "step"}
         if kind is Kind.FOREIGN and not is_plain_object(value):
             raise EncodingError(value)
         try:
@@ -691,6 +740,12 @@ class Decoder:
             "array": self._decode_array,
             "objects": self._decode_objects,
             "weak": self._decode_weak,
+            "library function": lambda *name: _require_allowed(functions.find_harmless(*name)),
+            "library method": lambda owner, name: _require_allowed(
+                functions.bind_library_method(self._decode(owner), name)
+            ),
+            "method": lambda function, owner: _require_allowed(MethodType(self._decode(function), self._decode(owner))),
+            "partial": self._decode_partial,
             "generator": self._decode_generator,
         }
 
@@ -759,12 +814,29 @@ class Decoder:
         if tag == "container":
             self._labeled[label] = self._create_container(fields[0], self._decode(fields[1]))
             replace_items(self._labeled[label], self._decode_items(fields[2]))
+            if functions.is_hook_table(self._labeled[label]):
+                functions.reserve_hook_ids(self._labeled[label])
+        elif tag == "function":
+            module, name, cells, members = fields
+            self._labeled[label] = functions.create_function(module, name, list(map(self._find_cell, cells)))
+            functions.write_members(self._labeled[label], *self._decode_items(members))
         elif tag == "object":
             self._labeled[label] = self._create_object(fields[0])
             write_attributes(self._labeled[label], self._decode_items(fields[1]))
         else:
             self._labeled[label] = self._decoders[tag](*fields)
         return self._labeled[label]
+
+    def _find_cell(self, place: list[Any] | None) -> Any:
+        if place is None:
+            return CellType()
+        return self._graph.scopes[place[0]].owner if len(place) == 1 else self._labeled[place[0]].__closure__[place[1]]
+
+    def _decode_partial(self, parts: Any) -> Any:
+        function, arguments, keywords, attributes = self._decode_items(parts)
+        created = partial(_require_allowed(function), *arguments, **keywords)
+        vars(created).update(attributes)
+        return created
 
     def _decode_into(self, name: str, tag: str, *fields: Any) -> Any:
         target = self._live.get(name)
@@ -873,6 +945,12 @@ class Decoder:
             return found
         # A class that a function defines can be found only through another instance.
         return {_name_class(type(value)): type(value) for value in self._graph.by_kind[Kind.OBJECT].values()}[name]
+
+
+def _require_allowed(function: Any) -> Any:
+    if not functions.is_allowed(function):
+        raise functions.MissingFunctionError(type(function).__name__)
+    return function
 
 
 class ExactDecoder(Decoder):

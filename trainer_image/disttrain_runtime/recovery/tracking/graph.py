@@ -432,7 +432,7 @@ class ObjectGraph:
 
     def _enter_globals(self, module: str | None, function: types.FunctionType) -> Iterator[tuple[str, Any]]:
         code, variables = function.__code__, function.__globals__
-        used = [(module, variables, name) for name in _list_globals(code, variables)]
+        used = [(module, variables, name) for name in list_globals(code, variables)]
         used += [(owner.__name__, vars(owner), name) for owner, name in list_module_variables(code, variables)]
         for owner_name, table, name in used:
             if self._visit((owner_name, name)):
@@ -550,7 +550,8 @@ def list_module_variables(code: types.CodeType, variables: dict[str, Any]) -> It
                     modules.append(value)
 
 
-def _list_globals(code: types.CodeType, variables: dict[str, Any]) -> Iterator[str]:
+def list_globals(code: types.CodeType, variables: dict[str, Any]) -> Iterator[str]:
+    """Yield the global variables that code and its inner functions use, apart from modules."""
     lazy_imports.resolve_globals(code, variables)
     for instruction in dis.get_instructions(code):
         name = instruction.argval
@@ -559,4 +560,4 @@ def _list_globals(code: types.CodeType, variables: dict[str, Any]) -> Iterator[s
             yield name
     for constant in code.co_consts:
         if isinstance(constant, types.CodeType):
-            yield from _list_globals(constant, variables)
+            yield from list_globals(constant, variables)

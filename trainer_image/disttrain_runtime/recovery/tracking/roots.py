@@ -44,6 +44,7 @@ class StateRoots:
         finds_optimizers: Whether any other optimizer of the process is part of the state once it has stepped.
         is_restored: Returns whether the client restores an iterator.
         is_overwritten: Returns whether the next step assigns to a variable of a frame before it reads that.
+        is_carried: Returns whether `objects` has the present value of a global variable, given as `MODULE.NAME`.
         get_live: Returns objects that each process creates during training and must keep, such as one with a thread,
             by names that are the same in every process. Their contents are loaded in place.
         track_loaders: Returns further objects to search, given the data loaders that were found, by their paths.
@@ -70,6 +71,7 @@ class StateRoots:
     finds_optimizers: bool = False
     is_restored: Callable[[object], bool] = lambda _: False
     is_overwritten: Callable[[str], bool] = lambda _: False
+    is_carried: Callable[[str], bool] = lambda _: False
     get_live: Callable[[], Mapping[str, object]] = dict
     track_loaders: Callable[[Mapping[str, Any]], Mapping[str, object]] = lambda _: {}
     is_tracked: bool = True

@@ -19,6 +19,7 @@ from torch.utils.data import DataLoader, Dataset, Sampler
 from disttrain_runtime.rank.checks import Deviation
 from disttrain_runtime.recovery.state.carriers.base import Carrier, LostEntryError, classify_part
 from disttrain_runtime.recovery.state.carriers.containers import Containers, Items
+from disttrain_runtime.recovery.state.carriers.hooks import Hooks
 from disttrain_runtime.recovery.state.carriers.state_dicts import StateDicts
 from disttrain_runtime.recovery.state.carriers.streams import Contents, OpenedFiles, Positions
 from disttrain_runtime.recovery.state.carriers.tensors import Tensors
@@ -28,6 +29,7 @@ from disttrain_runtime.recovery.tracking.adapters import ExternalParameters, Mod
 from disttrain_runtime.recovery.tracking.clocks import ClockChange, describe_clock
 from disttrain_runtime.recovery.tracking.contents import read_contents
 from disttrain_runtime.recovery.tracking.encoding import Decoder, Encoded, Encoder
+from disttrain_runtime.recovery.tracking.functions import Closures, MissingFunctionError
 from disttrain_runtime.recovery.tracking.graph import is_inside
 from disttrain_runtime.recovery.tracking.kinds import Kind, classify
 from disttrain_runtime.recovery.tracking.other_optimizers import OtherOptimizers, list_parameters
@@ -42,6 +44,7 @@ __all__ = ["Losses", "StateRoots", "StateTracker", "build_graph"]
 Losses = dict[str, Deviation]
 """The kind of each loss, by a noun phrase that describes it."""
 MODES = "training modes"
+MISSING_FUNCTION = "(the script no longer has a function that training has put there)"
 _OTHER_OPTIMIZERS = "the other optimizers"
 _SHARE = "(it may depend on the number of ranks)"
 _MISFITS = (LookupError, TypeError, ValueError, AttributeError)
@@ -53,6 +56,7 @@ class StateTracker:
     Attributes:
         graph: The objects of the set-up that are tracked or excluded.
         tensors: The carrier of its tensors and arrays.
+        hooks: The carrier of their hooks.
         clock: Describes the clock of this process, for `convert_clocks` in another.
         shares: Decides which datasets and samplers a load keeps after a resize.
         loaded_data: The keys of the entries in which a load has put another process's dataset or sampler.
@@ -85,11 +89,14 @@ class StateTracker:
         self._state_dicts = StateDicts(graph, roots.is_restored)
         self._positions, self._contents = Positions(graph), Contents(graph)
         self._streams = (OpenedFiles(graph, self._variables), self._positions, self._contents)
+        wrappers = {path: value for path, value in roots.excluded.items() if isinstance(value, nn.Module)}
+        self.hooks = Hooks(graph, {**wrappers, **graph.list_modules()}, parameters, roots.name_optimizers)
+        self._encoded_keys: Collection[str] = ()
         self._carriers: tuple[Carrier, ...] = (
-            self.tensors, self._containers, self._items, self._state_dicts, *self._streams, self._variables,
+            self.tensors, self._containers, self._items, self._state_dicts, *self._streams, self.hooks, self._variables,
         )  # fmt: skip
         """The first one that takes a key carries that entry."""
-        self._untracked = UntrackedChanges(graph, roots, parameters)
+        self._untracked = UntrackedChanges(graph, roots)
         self.shares = Shares(graph)
         self.clock = describe_clock(item for variables in self._variables.seen.values() for item in variables.items())
 
@@ -142,7 +149,6 @@ class StateTracker:
         is_new = step != self._step
         self._step = step
         self._num_reviews += is_new
-        self._untracked.hooks.accept_library_hooks()
         for carrier in self._carriers:
             carrier.begin_review(self._num_reviews)
         self.find_changes(is_full=True, is_deep=is_new and self._num_reviews == 1)
@@ -188,7 +194,8 @@ class StateTracker:
     def encode(self, *, abridge: bool = False, keys: Iterable[str] | None = None) -> tuple[dict[str, Encoded], Losses]:
         """Return the entries without copying their tensors, and the ones that cannot be encoded."""
         get_anchors = functools.cache(self.tensors.find_anchors)
-        encoder = Encoder(self.graph, read_contents, get_anchors, abridge=abridge, live=self.roots.get_live())
+        live, closures = self.roots.get_live(), Closures(self.graph, self.roots.is_carried)
+        encoder = Encoder(self.graph, read_contents, get_anchors, abridge=abridge, live=live, closures=closures)
         entries = self._sort(keys if keys is not None else self._list_carried_keys(abridge=abridge))
         encoded: dict[str, Encoded] = {}
         lost: Losses = {}
@@ -206,6 +213,10 @@ class StateTracker:
         for key, kind in self._variables.drop_flags(entries, encoded, covered).items():
             lost[f"{self.describe(key)} (its owner has created something that cannot be copied)"] = kind
         if keys is None:
+            for key in sorted(closures.list_detached() & encoded.keys()):
+                cause = "its function shares a variable with other code that may change it"
+                lost[f"{self.describe(key)} ({cause})"] = self._weigh(key, Deviation.INCOMPLETE)
+            self._encoded_keys = set(encoded)
             self.covered, self.copied_ids = covered, encoder.list_new_ids(object)
             has_tables = any(entry.has_tables for entry in encoded.values())
             self.has_copied_data = has_tables or bool(encoder.list_new_ids(Dataset) or encoder.list_new_ids(Sampler))
@@ -232,13 +243,13 @@ class StateTracker:
         return [key for key in keys if not (services and is_inside(key, services))]
 
     def _sort(self, keys: Iterable[str]) -> dict[str, Carrier]:
-        """Return keys in the order of loading: tensors, to which a state dict may refer, state dicts, and the rest.
+        """Return keys in the order of loading: tensors, to which a state dict may refer, state dicts, the rest, hooks.
 
         `load_state_dict` thus finds its object as the set-up has left it, and the attributes add the state that it
         leaves out.
         """
         carriers = {key: self._find_carrier(key) for key in sorted(keys)}
-        ranks: dict[Carrier, int] = {self.tensors: 0, self._state_dicts: 1}
+        ranks: dict[Carrier, int] = {self.tensors: 0, self._state_dicts: 1, self.hooks: 3}
         return dict(sorted(carriers.items(), key=lambda item: ranks.get(item[1], 2)))
 
     def is_loaded_by_owner(self, key: str) -> bool:
@@ -335,7 +346,8 @@ class StateTracker:
     def _describe_misfit(self, key: str, error: Exception) -> Losses:
         if isinstance(error, tables.OtherSourceError) and self.shares.is_resized:
             return {f"{self.describe(key)} {_SHARE}": Deviation.CHOSEN}
-        return {self.describe(key): self._weigh(key, Deviation.INCOMPLETE)}
+        cause = f" {MISSING_FUNCTION}" if isinstance(error, MissingFunctionError) else ""
+        return {self.describe(key) + cause: self._weigh(key, Deviation.INCOMPLETE)}
 
     def _is_obsolete(self, key: str, entry: Encoded) -> bool:
         if key == _OTHER_OPTIMIZERS and key not in self.graph.objects:
@@ -386,7 +398,7 @@ class StateTracker:
             for path in self._positions.list_unreadable()
             if not (self.roots.is_restored(self.graph.objects[path]) or is_inside(path, self.covered))
         ]
-        found += self._untracked.list_lost_set_up()
+        found += self._untracked.list_lost_set_up(self.hooks.list_lost(self._encoded_keys))
         if self._other_optimizers is not None:
             found += self._other_optimizers.list_lost(self._is_optimizer_carried)
         return dict.fromkeys(found, Deviation.INCOMPLETE) | {

@@ -1,16 +1,13 @@
-"""`UntrackedChanges`: names the changes that no carrier can read and that make a state incomplete, such as a hook."""
+"""`UntrackedChanges`: names the changes that no carrier can read and that make a state incomplete."""
 
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping
 from typing import Any
 
-from torch import Tensor, nn
-
 from disttrain_runtime.recovery.tracking import kinds
 from disttrain_runtime.recovery.tracking.classes import has_native_state, is_buffer, is_remote, read_attributes
 from disttrain_runtime.recovery.tracking.graph import ObjectGraph
-from disttrain_runtime.recovery.tracking.hooks import HookWatcher
 from disttrain_runtime.recovery.tracking.kinds import Kind, classify
 from disttrain_runtime.recovery.tracking.roots import StateRoots, has_groups
 from disttrain_runtime.recovery.tracking.schedules import describe_schedule
@@ -22,17 +19,11 @@ LOST_SET_UP = _HOOKS, _PARAMETERS, _REPLACED = "the hooks of", "the added parame
 
 
 class UntrackedChanges:
-    """Create it before the first step, given the parameters of the models by their paths.
+    """Create it before the first step."""
 
-    Attributes:
-        hooks: Watches the hooks.
-    """
-
-    def __init__(self, graph: ObjectGraph, roots: StateRoots, parameters: Mapping[str, Tensor]) -> None:
+    def __init__(self, graph: ObjectGraph, roots: StateRoots) -> None:
         self._graph = graph
         self._roots = roots
-        wrappers = {path: value for path, value in roots.excluded.items() if isinstance(value, nn.Module)}
-        self.hooks = HookWatcher({**wrappers, **graph.list_modules()}, parameters, roots.name_optimizers)
         self._weight_names = set() if roots.is_opaque else set(roots.list_weights())
         self._set_up = self._describe_set_up()
 
@@ -44,14 +35,14 @@ class UntrackedChanges:
             "the learning rate scheduler": list(map(describe_schedule, self._roots.get_schedulers())),
         }
 
-    def list_lost_set_up(self) -> list[str]:
-        """Describe what training has added to the models and the optimizers, or has replaced."""
+    def list_lost_set_up(self, hooked: list[str]) -> list[str]:
+        """Describe what training has added to the models and the optimizers, or has replaced. `hooked` lack hooks."""
         found = []
         hook_states = list_hook_states(self._roots.list_communication_hooks())
         if any(id(state) not in self._graph.paths for state in hook_states):
             found.append(f"{_HOOKS} DDP's communication")
         found += [f"{_REPLACED} {name}" for name, now in self._describe_set_up().items() if now != self._set_up[name]]
-        if hooked := self.hooks.list_changed():
+        if hooked:
             found.append(f"{_HOOKS} {summarize_names(hooked)}")
         if added := self._list_added_parameters():
             found.append(f"{_PARAMETERS} {summarize_names(added)}")

@@ -184,7 +184,8 @@ class LoopObjects:
             objects["self"] = self.variables["self"]
         objects[frame.f_code.co_name.replace("<module>", "__main__")] = SimpleNamespace(**variables)
         objects["the loop's function"] = _as_function(frame)
-        return replace(self.add_roots(objects), is_restored=is_restored, get_live=get_live)
+        roots = replace(self.add_roots(objects), is_restored=is_restored, get_live=get_live)
+        return replace(roots, is_carried=vars(namespace).__contains__)
 
     def add_roots(self, given: Mapping[str, object]) -> StateRoots:
         """Return the roots, which are the given objects and the objects that the search has found."""

@@ -1,0 +1,274 @@
+"""A function or a hook that training creates is restored exactly, or else makes the state incomplete."""
+
+import functools
+import json
+import os
+import types
+from unittest.mock import Mock
+
+import pytest
+import torch
+from torch import nn
+from torch.nn.modules.module import register_module_forward_hook
+from torch.nn.utils import prune
+from torch.optim.lr_scheduler import LambdaLR
+
+from disttrain_runtime.rank.checks import Deviation
+from disttrain_runtime.recovery.tracking import functions
+from disttrain_runtime.recovery.tracking.encoding import Encoded
+from support.harness.tracked_state import Process
+
+pytestmark = [pytest.mark.torch, pytest.mark.usefixtures("without_library_search")]
+untracked_calls = []
+
+
+class Script:
+    def __init__(self):
+        torch.manual_seed(0)
+        self.model = nn.Sequential(nn.Linear(2, 2), nn.Linear(2, 2))
+        self.optimizer = torch.optim.SGD(self.model.parameters(), 0.1)
+        self.layer = self.model[0]
+        self.first = self.layer.register_forward_hook(lambda _, __, output: output + 1)
+        self.scheduler, self.scale, self.shift, count = None, abs, abs, 0
+
+        def count_up():
+            nonlocal count
+            count += 1
+
+        self.count_up, self.make_reader = count_up, lambda: lambda value: value * count
+
+    def halve(self, *arguments):
+        return arguments[-1] / 2
+
+    def train(self):
+        self.count_up()
+        self.optimizer.zero_grad()
+        self.shift(self.scale(self.model(torch.ones(2)))).sum().backward()
+        self.optimizer.step()
+        if self.scheduler:
+            self.scheduler.step()
+        return [parameter.tolist() for parameter in self.model.parameters()]
+
+
+def start():
+    script = Script()
+    optimizers = [script.optimizer]
+    process = Process(lambda: script, models={"model": script.model}, get_optimizers=lambda: optimizers)
+    return script, process
+
+
+def save_after(change):
+    script, process = start()
+    process.state.find_problems(1)
+    result = change(script)
+    script.train()
+    return script, process, process.save(), result
+
+
+def resume(old, export, prepare=lambda _: None, **options):
+    script, process = start()
+    prepare(script)
+    script.model.load_state_dict(old.model.state_dict())
+    script.optimizer.load_state_dict(old.optimizer.state_dict())
+    return script, process, process.load(export, **options)
+
+
+def make_meter(total=1):
+    def add(value):
+        nonlocal total
+        total += 1
+        return value
+
+    return add, lambda value: value / total
+
+
+def share_a_counter(s):
+    s.scale, s.shift = make_meter()
+
+
+def assign_forward(s):
+    inner = s.layer.forward
+    s.layer.forward = lambda rows: inner(rows).tanh()
+
+
+def assign_method(s):
+    s.layer.forward = types.MethodType(lambda self, rows, *, factor=3: rows @ self.weight * factor + self.bias, s.layer)
+
+
+def recurse(s):
+    def power(value, count=2):
+        power.calls += 1
+        return power(value * 0.5, count - 1) if count else value / power.calls
+
+    power.calls = 0
+    s.scale = power
+
+
+def warm_up(s):
+    from transformers.optimization import get_linear_schedule_with_warmup
+
+    s.scheduler = get_linear_schedule_with_warmup(s.optimizer, 2, 10)
+
+
+def begin_phase(s):
+    s.optimizer = torch.optim.SGD(s.model.parameters(), 0.3)
+    s.optimizer.register_step_post_hook(lambda *_: s.layer.weight.data.mul_(0.9))
+    s.scheduler = LambdaLR(s.optimizer, lambda count: 0.8**count)
+
+
+def order_hooks(s):
+    for factor in (2, 3):
+        s.layer.register_forward_hook(lambda _, __, output, factor=factor: output * factor - 1, prepend=True)
+    s.layer.register_forward_hook(lambda _, __, keywords, output: output.sin(), with_kwargs=True)
+
+
+def hook_new_module(s):
+    s.model.append(nn.Tanh())
+    s.model[-1].register_forward_hook(lambda _, __, output: output * 3)
+
+
+def freeze_hooked(s):
+    s.layer.bias.register_hook(torch.sign)
+    s.layer.bias.requires_grad = False
+
+
+CARRIED = {
+    "lambda": lambda s: setattr(s, "scheduler", LambdaLR(s.optimizer, lambda count: 0.8**count)),
+    "schedule of transformers": pytest.param(warm_up, marks=pytest.mark.slow),
+    "optimizer with a scheduler": begin_phase,
+    "shared cell": share_a_counter,
+    "cell of the set-up": lambda s: setattr(s, "scale", s.make_reader()),
+    "recursion": recurse,
+    "activation": lambda s: setattr(s, "scale", nn.functional.gelu),
+    "forward": assign_forward,
+    "forward as a method": assign_method,
+    "mask": lambda s: s.layer.weight.register_hook(torch.eye(2).mul) and None,
+    "function of torch": lambda s: s.layer.bias.register_hook(torch.sign) and None,
+    "partial": lambda s: s.layer.bias.register_hook(functools.partial(torch.clamp, min=0.2)) and None,
+    "bound method": lambda s: s.layer.register_forward_hook(s.halve) and None,
+    "backward": lambda s: s.model[1].register_full_backward_hook(lambda _, into, __: (into[0] * 2,)) and None,
+    "step": lambda s: s.optimizer.register_step_post_hook(lambda *_: s.layer.weight.data.mul_(0.9)) and None,
+    "order and options": order_hooks,
+    "removed": lambda s: s.first.remove(),
+    "new module": hook_new_module,
+    "frozen": freeze_hooked,
+}
+
+
+@pytest.mark.parametrize("is_repeated", [False, True], ids=["skipped", "repeated"])
+@pytest.mark.parametrize("change", CARRIED.values(), ids=CARRIED)
+def test_change_survives_two_recoveries(change, is_repeated):
+    old, process, export, _ = save_after(change)
+    assert process.state.find_problems(2) == {}
+    for _ in range(2):
+        new, process, lost = resume(old, export, change if is_repeated else lambda _: None)
+        assert lost == {}
+        assert [new.train(), new.train()] == [old.train(), old.train()]
+        assert process.state.find_problems(3) == {}
+        export = process.save()
+
+
+def keep_one_half(s):
+    s.scale, other = make_meter()
+    return other
+
+
+def assign_in_frame(s):
+    def run():
+        for step in range(1, 3):
+            s.scale = lambda value: value * step  # noqa: B023
+            yield
+
+    next(frame := run())
+    return frame
+
+
+def build_from_text(s):
+    s.scale = eval("lambda value: value * 7")
+
+
+def use_untracked_global(s):
+    s.scale = lambda value: untracked_calls.append(1) or value
+
+
+def keep_handle_of_new_module(s):
+    s.model.append(nn.Tanh())
+    return s.model[-1].register_forward_hook(lambda *_: None)
+
+
+REFUSED = {
+    "cell of another function": keep_one_half,
+    "cell of a frame": assign_in_frame,
+    "no source": build_from_text,
+    "global": use_untracked_global,
+    "handle": lambda s: s.layer.register_forward_hook(s.halve),
+    "handle of a new module": keep_handle_of_new_module,
+    "kept forward": lambda s: setattr(s, "unwrapped", s.layer.forward),
+    "pruning": lambda s: prune.identity(s.layer, "bias"),
+    "library": lambda s: setattr(s, "run", functools.partial(os.getenv, "HOME")),
+}
+
+
+@pytest.mark.parametrize("change", REFUSED.values(), ids=REFUSED)
+def test_inexact_copy_makes_the_state_incomplete(change):
+    _, process, export, _held = save_after(change)
+    assert Deviation.INCOMPLETE in export.losses.values()
+    assert Deviation.INCOMPLETE in process.state.find_problems(2).values()
+
+
+def test_global_hook_makes_the_state_incomplete():
+    _, process = start()
+    with register_module_forward_hook(lambda *_: None):
+        assert process.save().losses == {"the hooks of all modules": Deviation.INCOMPLETE}
+
+
+def test_hook_that_is_added_again_after_the_load_is_reported():
+    old, _, export, _ = save_after(change := CARRIED["bound method"])
+    new, process, _ = resume(old, export)
+    change(new)
+    process.state.compare(checks := Mock(), has_stepped=True)
+    assert checks.add_not_restored.call_args.kwargs == {"kind": Deviation.INCOMPLETE}
+
+
+def test_later_hook_does_not_replace_a_copied_one(monkeypatch):
+    old, _, export, _ = save_after(hook_new_module)
+    new, process = start()
+    monkeypatch.setattr(torch.utils.hooks.RemovableHandle, "next_id", next(iter(old.model[-1]._forward_hooks)))
+    process.load(export)
+    new.model[-1].register_forward_hook(new.halve)
+    assert len(new.model[-1]._forward_hooks) == 2
+
+
+@pytest.mark.parametrize("name", ["lambda", "step"])
+def test_edited_function_is_not_left_out(name, monkeypatch):
+    old, _, export, _ = save_after(CARRIED[name])
+    monkeypatch.setattr(functions, "_index_code", lambda _: {})
+    assert list(resume(old, export, misfit=Deviation.CHOSEN)[2].values()) == [Deviation.INCOMPLETE]
+
+
+def test_moved_function_keeps_its_name():
+    first, moved, edited = (eval(text).__code__ for text in ("lambda: 1", "\n\nlambda:   1", "lambda: 2"))
+    assert functions._name_code(first) == functions._name_code(moved) != functions._name_code(edited)
+
+
+EMPTY = ["new", "container", "builtins:dict", None, {"keys": [], "values": []}]
+
+
+@pytest.mark.parametrize(
+    "node",
+    [
+        ["library function", "os", "getenv"],
+        ["library function", "torch", "load"],
+        ["library function", "torch", "from_file"],
+        ["library method", ["path", "model"], "apply"],
+        ["function", "json", functions._name_code(json.loads.__code__), [], []],
+        ["partial", [["class", "pathlib:PurePath"], ["tuple", "builtins:tuple", []], EMPTY, EMPTY]],
+        ["method", ["class", "pathlib:PurePath"], "text"],
+    ],
+    ids=lambda node: node[0],
+)
+def test_state_cannot_name_other_code(node):
+    old, _, export, _ = save_after(CARRIED["activation"])
+    export.entries["owner.value=scale"] = Encoded(json.dumps(["new", *node]))
+    new, _, lost = resume(old, export)
+    assert new.scale is abs and list(lost.values()) == [Deviation.INCOMPLETE]
