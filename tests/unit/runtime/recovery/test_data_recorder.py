@@ -169,13 +169,19 @@ ASSIGNMENTS = {
 }
 
 
-def train_with_assignment(assign: Any, assigned_after: int, record: bytes = b"", step: int = 0) -> tuple[Any, ...]:
+def train_with_assignment(
+    assign: Any, assigned_after: int, record: bytes = b"", step: int = 0, *, is_loaded_twice: bool = False
+) -> tuple[Any, ...]:
     """Train up to step 24 in epochs of 6, and return the rank, its batches and its records with the random states."""
     rank, batches, records = Rank(Transformed()), [], []
     rank.loader = DataLoader(Transformed(), 4, sampler=WeightedRandomSampler(torch.ones(24), 24))
     iterator: Iterator[Any] = iter(())
     torch.manual_seed(0)
     training_start.has_stepped = False
+    if is_loaded_twice:
+        rank.recorder.watch(rank.loader)
+        rank.recorder.load(record)
+        rank.recorder.finish_resume()
     if record:
         rank.recorder.load(record)
         iterator = rank.recorder.resume(GROUP, rank.loader, EpochSource(partial(iter, rank.loader))).iterator
@@ -205,6 +211,15 @@ def test_assignments_survive_two_recoveries(kind: str, assigned_after: int, step
         rank.checks.add_not_restored.assert_not_called()
         assert len(rank.loader.dataset.first) == len(original.loader.dataset.first), "an alias sees the same changes"
         record = later[3]
+
+
+@pytest.mark.parametrize("kind", ASSIGNMENTS)
+def test_epoch_starts_with_the_set_up_after_a_second_load(kind: str) -> None:
+    """`protect` restores the latest assignments at once, and the position only when the script begins the pass."""
+    _, batches, records = train_with_assignment(ASSIGNMENTS[kind], 8)
+    rank, rest, _ = train_with_assignment(None, 0, records[10], 11, is_loaded_twice=True)
+    torch.testing.assert_close(rest, batches[11:], rtol=0, atol=0)
+    rank.checks.add_not_restored.assert_not_called()
 
 
 REPEATED_ASSIGNMENTS = {

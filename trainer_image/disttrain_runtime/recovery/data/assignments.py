@@ -128,6 +128,8 @@ class Assignments:
         self._has_persistent_workers = False
         self._at_start: dict[str, Member] = {}
         self._latest: dict[str, Member] = {}
+        self._replaced: dict[str, Member] = {}
+        """The values of the set-up that `restore` has overwritten, with which the interrupted epoch has started."""
         self._before_load: list[tuple[_Owner, list[int]]] = []
         self._has_news = self._is_resharded = self.is_newer_than_load = self.has_written = False
         self._lost: list[str] = []
@@ -188,7 +190,7 @@ class Assignments:
         for owner in self._owners.values():
             owner.earlier |= {name: flag or owner.earlier.get(name, False) for name, flag in owner.recent.items()}
             owner.recent = {}
-        self._at_start = self._read(is_recent=False)
+        self._at_start, self._replaced = self._read(is_recent=False), {}
         for path, table in self._list_new_tables().items():
             if path not in self._at_start and (member := _encode_rows(table)):
                 self._at_start[f"{path}.{_ROWS}"] = member
@@ -228,6 +230,7 @@ class Assignments:
         """Take over the result of `capture`, or forget all values. Each rank may now have another share of the data."""
         saved = saved or [{}, {}]
         self._at_start, self._latest = ({key: Member(*each[key]) for key in each} for each in saved[:2])
+        self._at_start = self._replaced | self._at_start
         self.is_newer_than_load, self._is_resharded = any(saved[2:]), is_resharded
         self.has_written, self._dropped = False, []
 
@@ -270,8 +273,9 @@ class Assignments:
                 self._latest.setdefault(key, saved)
             elif not is_equal:
                 self.has_written = True
-                if live:  # The epoch may have to be opened once more.
-                    self._at_start.setdefault(key, saved._replace(digest=live.digest, data=live.data))
+                if live and key not in self._at_start:  # The epoch may have to be opened once more.
+                    self._at_start[key] = saved._replace(digest=live.digest, data=live.data)
+                    self._replaced = self._replaced | {key: self._at_start[key]}
                 if not _assign(vars(value), name, saved):
                     self._lost.append(key.lstrip("."))
                     self._latest.setdefault(key, saved)  # The script may still assign it on its way to the position.
