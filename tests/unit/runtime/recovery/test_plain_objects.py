@@ -47,6 +47,11 @@ def run_trial(study):
     return [each.value for each in study.trials]
 
 
+def create_random_study():
+    run_trial(study := optuna.create_study(sampler=optuna.samplers.RandomSampler(0)))
+    return study
+
+
 def create_weak_table():
     return [key := nn.ReLU(), weakref.WeakKeyDictionary(), key]
 
@@ -117,6 +122,7 @@ CREATED = {
     "Independent": (lambda: distributions.Independent(distributions.Normal(torch.rand(2), 1.0), 1), evaluate),
     "transformed": (create_squashed, evaluate),
     "result of topk": (lambda: torch.rand(4).topk(2), lambda top: top.indices.tolist()),
+    "study": (create_random_study, run_trial),
     "UUID": (uuid.uuid4, str),
     "array of objects": (lambda: np.array([[1], [2, 3]], object), np.ndarray.tolist),
     "sampler": (lambda: DistributedSampler(range(9), 2, 1, seed=5), list),
@@ -128,6 +134,17 @@ def test_new_object_is_copied(kind):
     create, read = CREATED[kind]
     old, new, losses = restart(lambda: None, lambda owner: setattr(owner, "value", create()))
     assert (read(new.value), losses) == (read(old.value), {})
+
+
+def test_new_object_without_a_copy_that_the_script_keeps_changing_is_lost():
+    process = Process(lambda: None)
+    process.owner.value = create_parser()
+    process.owner.value.numbers = (number for number in range(9))
+    for step in (1, 2):
+        process.owner.value.add_section(str(step))
+        named = process.state.find_problems(step)
+    lost = {"the changes to owner.value": Deviation.INCOMPLETE}
+    assert (named, Process(lambda: None).load(process.save())) == (lost, lost)
 
 
 def test_new_subset_refers_to_the_pool_that_only_its_predecessor_held():

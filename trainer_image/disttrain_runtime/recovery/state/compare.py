@@ -27,11 +27,11 @@ from disttrain_runtime.recovery.state.carriers.base import classify_part
 from disttrain_runtime.recovery.state.places import PIPELINE, Place, Walk, serves_process
 from disttrain_runtime.recovery.state.reading import BODY, REDUCTION, Digester, UnreadableError
 from disttrain_runtime.recovery.tracking import plain, tables
-from disttrain_runtime.recovery.tracking.classes import get_table, has_native_state
+from disttrain_runtime.recovery.tracking.classes import get_table, has_native_state, is_service
 from disttrain_runtime.recovery.tracking.credentials import seal_digest
 from disttrain_runtime.recovery.tracking.encoding import Encoded
 from disttrain_runtime.recovery.tracking.graph import MISSING, ObjectGraph
-from disttrain_runtime.recovery.tracking.kinds import CONTAINERS, Kind
+from disttrain_runtime.recovery.tracking.kinds import CONTAINERS, Kind, classify_type
 from disttrain_runtime.recovery.tracking.shares import digest_sample
 from disttrain_runtime.serialization.digests import summarize_names
 
@@ -108,7 +108,7 @@ class Comparison:
         self._first: dict[str, str] = {}
         """The first digest that was seen of each change, or an empty string once it has had another."""
         self._held: dict[str, tuple[str, object]] = {}
-        """The last digest and value of each of the script's objects with a body. The digest is empty for `STATE`."""
+        """The last digest and value of each of the script's opaque objects. The digest is empty for `STATE`."""
         self._prepared: Collection[str] = ()
         """The keys of the changes that the first review has found."""
         self._num_reviews = self._step = 0
@@ -313,11 +313,17 @@ def _is_known_state(value: object) -> bool:
 
 
 def _is_held_by_script(member: _Member) -> bool:
-    """Return whether the script holds an object with a body. Other means restore containers and iterators."""
+    """Return whether the script holds an object with a body, or one of a library that has no copy.
+
+    Other means restore containers and iterators.
+    """
     cls: type = type(member.value)
     is_own = member.place.is_own if member.name == BODY else member.place.has_own_members
-    has_body = not reading.is_constant(member.value) and reading.find_native_base(cls) is not None
-    return is_own and has_body and not issubclass(cls, (*CONTAINERS, Iterator))
+    is_library_object = classify_type(cls) in (Kind.FOREIGN, Kind.RESOURCE) and not is_service(cls)
+    is_opaque = is_library_object or reading.find_native_base(cls) is not None
+    return (
+        is_own and is_opaque and not reading.is_constant(member.value) and not issubclass(cls, (*CONTAINERS, Iterator))
+    )
 
 
 def _may_differ(member: _Member) -> bool:

@@ -861,6 +861,8 @@ class Decoder:
 
     def _create_object(self, name: str) -> Any:
         cls = self._find_class(name)
+        if plain.is_thread_local(cls):
+            return threading.local.__new__(cls)
         is_state = classify_type(cls) in (Kind.OBJECT, Kind.FOREIGN) or is_torch_helper(cls)
         if not (is_state or plain.is_plain_class(cls)) or has_finalizer(cls):
             raise LookupError(name)

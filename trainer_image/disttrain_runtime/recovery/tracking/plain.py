@@ -51,6 +51,11 @@ def is_plain_class(cls: type) -> bool:
     return is_python and not (is_bound or is_restored or "<locals>" in cls.__qualname__)
 
 
+def is_thread_local(cls: Any) -> bool:
+    """Return whether the instances have attributes for each thread, of which a copy gets those of the training."""
+    return issubclass(cls, threading.local) and cls.__init__ is threading.local.__init__ and not has_finalizer(cls)
+
+
 def is_plain(value: object) -> bool:
     """Return whether an object of the kind `RESOURCE` holds state in its attributes, and serves no process."""
     cls: type = type(value)
@@ -78,7 +83,7 @@ def can_copy(value: object, is_known: Callable[[object], bool], sources: tables.
     if type(value) is weakref.ref:
         callback = value.__callback__
         return is_known(value()) and is_weak_callback(callback) and (callback is None or is_known(callback))
-    if not (is_plain_class(type(value)) or tables.is_table(value)):
+    if not (is_plain_class(type(value)) or is_thread_local(type(value)) or tables.is_table(value)):
         return issubclass(type(value), enum.Enum)
     room = tables.MAX_DATA_BYTES if is_data(value) else float("inf")
     members: list[Any] = [value]
@@ -123,6 +128,8 @@ def _list_children(value: Any, kind: Kind) -> list[Any] | None:
         return []
     if type(value) is weakref.ref:
         return [value.__callback__] if is_weak_callback(value.__callback__) else None
+    if is_thread_local(type(value)):
+        return list(vars(value).values())
     if kind is Kind.RESOURCE and is_plain(value):  # Without attributes, it may be a sentinel that is compared by `is`.
         return list(read_attributes(value).values()) or None
     constructor: object = type(value).__new__
