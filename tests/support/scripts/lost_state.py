@@ -1,6 +1,6 @@
 """A loop that loses one kind of state in a recovery, or that is merely noisy. See `planned_faults` for FAULTS.
 
-hook: a gradient hook with its handle from step 11 on. offset: a position that only the kernel keeps.
+hook: a gradient hook in an `ExitStack` from step 11 on. offset: a position that only the kernel keeps.
 noise: other noise in each start.
 spool: the files in the folders spool-RANK, which it removes. pruned: other parameters from step 11 on.
 draws: that position decides how many random numbers a step draws.
@@ -10,6 +10,7 @@ device: a restart has other kernels, which shift the batch.
 With a second argument, the script saves to that file every 8 steps and resumes from it.
 """
 
+import contextlib
 import hashlib
 import os
 import random
@@ -53,13 +54,14 @@ class Noise:
 noises = iter(torch.utils.data.DataLoader(Noise())) if kind.startswith("augmented") else None
 if kind == "device" and count_restarts():
     torch.set_num_threads(torch.get_num_threads() + 1)
+stack = contextlib.ExitStack()
 if save and os.path.exists(save[0]):
     saved = torch.load(save[0])
     layer.load_state_dict(saved["model"])
     optimizer.load_state_dict(saved["optimizer"])
     first = os.lseek(file, saved["step"], os.SEEK_SET)
     if kind == "hook" and first > 10:
-        handle = layer.weight.register_hook(torch.sign)
+        stack.enter_context(layer.weight.register_hook(torch.sign))
 
 for step in range(first + 1, 31):
     preview(step, "early-timer")
@@ -79,7 +81,7 @@ for step in range(first + 1, 31):
     elif kind == "noise":
         batch = batch * (1 + random.Random(f"{count_restarts()} {step}").random() / 10)
     elif kind == "hook" and step == 11:
-        handle = layer.weight.register_hook(torch.sign)
+        stack.enter_context(layer.weight.register_hook(torch.sign))
     elif kind == "pruned" and step == 11:
         torch.nn.utils.prune.l1_unstructured(layer, "weight", 0.5)
     if kind.startswith("augmented"):

@@ -1,6 +1,7 @@
 """A loop of three epochs with state that the attributes of the script's own objects do not show."""
 
 import argparse
+import contextlib
 import hashlib
 import itertools
 import operator
@@ -44,16 +45,18 @@ def compute_errors(inputs):
 
 
 def train(optimizer, compute=compute_errors):
-    loader, step, scheduler = DataLoader(rows, 4), 0, None
+    loader, step, scheduler, stack = DataLoader(rows, 4), 0, None, contextlib.ExitStack()
     for epoch in range(3):
         if epoch == 1 and case == "second_optimizer":
             optimizer = torch.optim.SGD(model.parameters(), 0.05, momentum=0.9)
         if epoch == 1 and case == "second_hook":
-            _handle = layers[0].weight.register_hook(lambda gradient: gradient.tril())
+            stack.enter_context(layers[0].weight.register_hook(lambda gradient: gradient.tril()))
         if epoch == 1 and case == "second_phase":
             optimizer = torch.optim.SGD(model.parameters(), 0.05, momentum=0.9)
             scheduler = torch.optim.lr_scheduler.LambdaLR(optimizer, lambda count: 0.9**count)
             layers[0].weight.register_hook(lambda gradient: gradient / 2)
+            handle = layers[0].bias.register_hook(torch.sign)
+            _unread = [layers[0].register_forward_hook(lambda _, __, output: output * 0.9)]
         for batch in loader:
             step += 1
             reach(step)
@@ -63,6 +66,8 @@ def train(optimizer, compute=compute_errors):
                 optimizer.zero_grad()
             if scheduler is not None:
                 scheduler.step()
+                if step == 3 * len(loader) - 2:
+                    handle.remove()
 
 
 def train_on_file(optimizer):

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from torch import Tensor, nn
+from torch.utils.hooks import RemovableHandle
 
 from disttrain_runtime.torch_compat.modules import HOOK_TABLES
 from disttrain_runtime.torch_compat.optimizers import STEP_HOOK_TABLES
@@ -44,7 +45,7 @@ def list_hook_options(owner: Any, method: str, key: int) -> list[str]:
     return [name for name, table in _OPTION_TABLES.get(method, {}).items() if key in vars(owner)[table]]
 
 
-def register_hook(owner: Any, method: str, hook: Any, options: list[str]) -> None:
+def register_hook(owner: Any, method: str, hook: Any, options: list[str]) -> RemovableHandle:
     """Add a hook, also to a parameter that has been frozen since it got that hook.
 
     Raises:
@@ -54,6 +55,7 @@ def register_hook(owner: Any, method: str, hook: Any, options: list[str]) -> Non
         raise LookupError(method)
     if is_frozen := isinstance(owner, Tensor) and not owner.requires_grad:
         owner.requires_grad = True
-    getattr(owner, method)(hook, **dict.fromkeys(options, True))
+    handle: RemovableHandle = getattr(owner, method)(hook, **dict.fromkeys(options, True))
     if is_frozen:
         owner.requires_grad = False
+    return handle

@@ -10,7 +10,7 @@ import itertools
 import linecache
 import os
 import sys
-from collections.abc import Collection, Iterator, Mapping, MutableMapping
+from collections.abc import Callable, Collection, Iterator, Mapping, MutableMapping
 from contextlib import suppress
 from datetime import datetime, timezone
 from enum import Enum
@@ -27,12 +27,16 @@ from disttrain_runtime.recovery.tracking.kinds import is_script_module
 _MAX_ITEMS = 256
 
 
-def read_frame(frame: FrameType, names: Collection[str]) -> dict[str, Any]:
-    """Return the named variables of the frame itself, as far as they are assigned."""
+def read_frame(
+    frame: FrameType, names: Collection[str], is_added: Callable[[Any], bool] | None = None
+) -> dict[str, Any]:
+    """Return the named variables of the frame itself, as far as they are assigned, and any that `is_added` accepts."""
     variables = frame.f_locals
     if variables is frame.f_globals:
         lazy_imports.resolve(variables, sorted(names))
     values = {name: variables[name] for name in sorted(names) if name in variables}
+    if is_added is not None:
+        values |= {name: value for name, value in dict(variables).items() if is_added(value)}
     _clear_copied_locals(frame, variables)
     return values
 

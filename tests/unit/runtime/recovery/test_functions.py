@@ -3,6 +3,7 @@
 import functools
 import json
 import os
+import threading
 import types
 from unittest.mock import Mock
 
@@ -28,7 +29,7 @@ class Script:
         self.model = nn.Sequential(nn.Linear(2, 2), nn.Linear(2, 2))
         self.optimizer = torch.optim.SGD(self.model.parameters(), 0.1)
         self.layer = self.model[0]
-        self.first = self.layer.register_forward_hook(lambda _, __, output: output + 1)
+        self.first = self.add_shift(1)
         self.scheduler, self.scale, self.shift, count = None, abs, abs, 0
 
         def count_up():
@@ -36,6 +37,9 @@ class Script:
             count += 1
 
         self.count_up, self.make_reader = count_up, lambda: lambda value: value * count
+
+    def add_shift(self, shift):
+        return self.layer.register_forward_hook(lambda _, __, output: output + shift)
 
     def halve(self, *arguments):
         return arguments[-1] / 2
@@ -168,6 +172,67 @@ def test_change_survives_two_recoveries(change, is_repeated):
         export = process.save()
 
 
+def remove_itself(s):
+    def once(gradient):
+        calls.append(1)
+        if len(calls) == 3:
+            handle.remove()
+        return gradient * 5
+
+    calls = []
+    handle = s.layer.weight.register_hook(once)
+    s.handles = []
+
+
+def keep_many(s):
+    s.handles = [s.layer.bias.register_hook(torch.sin) for _ in range(300)]
+    s.handles[7].remove()
+
+
+def keep_with_options(s):
+    s.handles = [s.layer.register_forward_hook(lambda *all_, n=n: all_[-1] * n - 1, prepend=n > 2) for n in (2, 3, 4)]
+    del s.handles[1]
+
+
+def renew(s):
+    s.first.remove()
+    s.first = s.add_shift(3)
+    s.handles = [s.first]
+
+
+@pytest.mark.parametrize("is_repeated", [False, True], ids=["skipped", "repeated"])
+@pytest.mark.parametrize("change", [remove_itself, keep_many, keep_with_options, renew])
+def test_copied_handle_removes_the_copied_hook(change, is_repeated):
+    old, process, export, _ = save_after(change)
+    assert process.state.find_problems(2) == {}
+    for _ in range(2):
+        new, process, lost = resume(old, export, change if is_repeated else lambda _: None)
+        assert lost == {} and new.train() == old.train()
+        export = process.save()
+    for handle in (*old.handles, *new.handles):
+        handle.remove()
+    assert [new.train(), new.train()] == [old.train(), old.train()]
+
+
+def test_renewed_hook_without_a_copy_keeps_its_own_handle():
+    def change(s):
+        s.first.remove()
+        s.first = s.add_shift(threading.Thread())
+
+    script, process = start()
+    change(script)
+    new, _, lost = resume(script, process.save())
+    new.first.remove()
+    assert lost == {} and not new.layer._forward_hooks
+
+
+@pytest.mark.parametrize("misfit", [Deviation.INCOMPLETE, Deviation.CHOSEN], ids=["same script", "edited"])
+def test_hook_that_was_removed_before_the_save_is_removed_again(misfit):
+    old, _, export, _ = save_after(lambda s: s.layer.register_forward_hook(s.halve).remove())
+    new, _, lost = resume(old, export, CARRIED["bound method"], misfit=misfit)
+    assert lost == {} and (new.train() == old.train()) == (misfit is Deviation.INCOMPLETE)
+
+
 def keep_one_half(s):
     s.scale, other = make_meter()
     return other
@@ -201,7 +266,7 @@ REFUSED = {
     "cell of a frame": assign_in_frame,
     "no source": build_from_text,
     "global": use_untracked_global,
-    "handle": lambda s: s.layer.register_forward_hook(s.halve),
+    "handle out of reach": lambda s: s.layer.register_forward_hook(s.halve),
     "handle of a new module": keep_handle_of_new_module,
     "kept forward": lambda s: setattr(s, "unwrapped", s.layer.forward),
     "pruning": lambda s: prune.identity(s.layer, "bias"),

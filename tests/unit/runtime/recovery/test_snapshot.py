@@ -407,7 +407,7 @@ def test_late_hook_is_named_early(find_register, owner, hook):
     [
         in_step(2, lambda c: c.model.bias.register_hook(torch.Tensor.sign)),
         in_step(2, lambda c: prune.identity(c.model, "bias")),
-        in_step(1, lambda c: assign(c, "handle", c.optimizer.register_step_post_hook(ignore_call))),
+        in_step(1, lambda c: assign(c, "remove", c.optimizer.register_step_post_hook(ignore_call).remove)),
     ],
     ids=["unbound method", "pruning", "first step"],
 )

@@ -69,6 +69,7 @@ class Export:
         generators: The result of `LibraryGenerators.read` by the rank, as JSON. A rank that a resize adds keeps its own
             generators, because it must not draw the same numbers as another rank.
         origins: See `Shares.origins`. It is empty unless the entries have a new dataset or sampler.
+        has_hooks: Whether the entries have the hooks that training has added. Those of 0.7.0 or earlier do not.
     """
 
     entries: dict[str, Encoded] = field(default_factory=dict)
@@ -83,6 +84,7 @@ class Export:
     storages: str = "[]"
     generators: str = "{}"
     origins: str = "{}"
+    has_hooks: bool = False
 
     @property
     def losses(self) -> Losses:
@@ -239,6 +241,7 @@ class CarriedState:
                     storages=json.dumps(self._storage.describe(sources | self._list_optimizer_tensors(), sources)),
                     generators=json.dumps({os.environ.get("RANK", "0"): self._generators.read()}),
                     origins=tracker.shares.origins if tracker.has_copied_data else "{}",
+                    has_hooks=True,
                     unchecked=[f"the attributes of {model}"] * tracker.roots.is_opaque + unchecked,
                 ).add_losses(self._inherited | failures)
         if self._has_failed:
@@ -303,6 +306,9 @@ class CarriedState:
                     problems["the state of DDP's communication hook"] = Deviation.INCOMPLETE
                 tracker.shares.begin_load(export.origins, is_resized=is_resized)
                 lost = self._load_and_compare(tracker, export)
+                is_edited = misfit is not Deviation.INCOMPLETE
+                if export.has_hooks and not is_edited and Deviation.INCOMPLETE not in problems.values():
+                    tracker.hooks.remove_added(export.entries)
                 for kind in dict.fromkeys(lost.values()):
                     names = [name for name in lost if lost[name] is kind]
                     may_be_chosen = kind is Deviation.INCOMPLETE and not any(MISSING_FUNCTION in n for n in names)

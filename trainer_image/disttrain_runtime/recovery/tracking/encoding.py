@@ -35,6 +35,7 @@ import torch
 import xxhash
 from torch import Tensor, nn
 from torch.optim import Optimizer
+from torch.utils.hooks import RemovableHandle
 from typing_extensions import override
 
 from disttrain_runtime.recovery.state.dtensors import describe_shard, get_local_tensor, is_dtensor
@@ -129,6 +130,8 @@ class Encoded:
     """Whether decoding would create a `Placeholder`. This is not saved."""
     has_tables: bool = False
     """Whether it would create a table. This is not saved either."""
+    handles: set[str] = field(default_factory=set)
+    """The names of the hooks whose handles it would create, which are not saved."""
 
     @property
     def nbytes(self) -> int:
@@ -145,6 +148,7 @@ class Encoder:
         abridge: Whether to shorten long containers.
         live: Newer objects that the other process has too, by name. Their contents are encoded if they have any.
         closures: Checks the variables of new functions. Without it, they are refused.
+        name_hook: Returns a name for the hook of a handle, if the other process will get that hook.
     """
 
     _MAX_HEX_BYTES: float = 64 * 1024
@@ -158,7 +162,9 @@ class Encoder:
         abridge: bool = False,
         live: Mapping[str, object] | None = None,
         closures: functions.Closures | None = None,
+        name_hook: Callable[[RemovableHandle], str | None] = lambda _: None,
     ) -> None:
+        self._name_hook = name_hook
         self._closures = closures
         self._is_in_function = False
         self._live = {id(value): name for name, value in (live or {}).items()}
@@ -223,12 +229,14 @@ class Encoder:
             if type(names := getattr(type(value), "_fields", None)) is tuple and has_secret_name(names):
                 nodes = encrypt_credentials({"keys": list(names), "values": nodes})["values"]
             return ["tuple", _name_class(type(value)), nodes]
-        if (path := self._graph.paths.get(id(value))) is not None:
-            is_copied = self._owner is not None and kind in _COPIED_KINDS and is_inside(path, [self._owner])
-            if not is_copied:
-                return ["path", path]
+        path, owner = self._graph.paths.get(id(value)), self._owner
+        if path is not None and not (owner is not None and kind in _COPIED_KINDS and is_inside(path, [owner])):
+            return ["path", path]
         if is_view_of_data(value):  # It has no label, because a cycle may lead to it before it can be created.
             return ["proxy", self._encode(get_proxied(value))]
+        if type(value) is RemovableHandle and (hook := self._name_hook(value)):
+            self._result.handles.add(hook)
+            return ["handle", hook]
         return self._encode_unnamed(value, kind)
 
     def _encode_unnamed(self, value: Any, kind: Kind) -> list[Any]:
@@ -275,6 +283,8 @@ class Encoder:
             return ["resource", "stdout" if value is sys.stdout else "stderr"]
         if isinstance(value, logging.Logger):
             return ["logger", value.name]
+        if type(value) is RemovableHandle and functions.is_removed(value):
+            return ["handle", ""]
         self._result.has_outputs = True
         if is_input_file(value):
             return ["output", identify(value), read_progress(value), get_input_path(value)]
@@ -433,7 +443,8 @@ class Encoder:
 
     def _encode_list(self, items: list[Any], *, are_keys: bool = False, names: Iterable[Any] = ()) -> list[Any]:
         is_flat = SCALAR_TYPES.issuperset(map(type, items))
-        if self.abridge and len(items) > (_MAX_SCALARS if is_flat else _MAX_ITEMS):
+        is_long = len(items) > (_MAX_SCALARS if is_flat else _MAX_ITEMS)
+        if self.abridge and is_long and not functions.holds_handles(items):
             self._result.is_abridged = True
             if is_flat and not are_keys:  # Version 2 of the format does not depend on which items are shared.
                 return [xxhash.xxh3_64_hexdigest(marshal.dumps(items, 2))]
@@ -682,6 +693,7 @@ class Decoder:
     Attributes:
         has_outputs: Whether the last value has a `Placeholder`.
         has_data: Whether it has a new dataset or sampler.
+        handles: The handles that decoding has created, by the names of their hooks. They remove nothing yet.
     """
 
     def __init__(
@@ -697,6 +709,7 @@ class Decoder:
         self._graph = graph
         self._device = device
         self._labeled: dict[str, Any] = {}
+        self.handles: dict[str, RemovableHandle] = defaultdict(lambda: RemovableHandle(OrderedDict()))
         self._columns: dict[str, ColumnDecoder] = {}
 
     def _build_decoders(self) -> dict[str, Callable[..., Any]]:
@@ -723,6 +736,7 @@ class Decoder:
             **{cls.__name__: cls for cls in (complex, Decimal, Fraction)},
             "resource": lambda name: _CREATED[name](),
             "logger": logging.getLogger,
+            "handle": self.handles.__getitem__,
             "output": self._decode_output,
             "duration": datetime.timedelta,
             "device": self._decode_device,

@@ -30,7 +30,7 @@ from torch.utils.hooks import RemovableHandle
 
 from disttrain_runtime.recovery.tracking.classes import read_closure
 from disttrain_runtime.recovery.tracking.graph import ObjectGraph, is_script_function, list_globals
-from disttrain_runtime.recovery.tracking.kinds import Kind, classify, is_script_module
+from disttrain_runtime.recovery.tracking.kinds import Kind, classify, get_first_item, is_script_module
 
 _LIBRARIES = ("torch", "torch.nn.functional", "torch.Tensor", "transformers.optimization")
 _FILE_OPERATORS = ("from_file", "save", "load")
@@ -155,7 +155,7 @@ def is_allowed(function: Any) -> bool:
     return is_script_function(named) or bool(name_harmless(function) or name_library_method(function))
 
 
-# Hook tables inside new objects
+# Hook tables and handles
 
 
 def is_hook_table(container: object) -> bool:
@@ -167,6 +167,16 @@ def is_hook_table(container: object) -> bool:
 def has_handles(table: object) -> bool:
     """Return whether a handle to any hook of a table may still exist."""
     return weakref.getweakrefcount(table) > 0
+
+
+def holds_handles(value: object) -> bool:
+    """Return whether a value is the handle of a hook, or a container that starts with one."""
+    return type(get_first_item(value)) is RemovableHandle
+
+
+def is_removed(handle: RemovableHandle) -> bool:
+    """Return whether the hook of a handle is gone."""
+    return handle.id not in (handle.hooks_dict_ref() or ())
 
 
 def reserve_hook_ids(table: Mapping[int, object]) -> None:

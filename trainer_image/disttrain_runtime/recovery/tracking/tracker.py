@@ -193,10 +193,17 @@ class StateTracker:
 
     def encode(self, *, abridge: bool = False, keys: Iterable[str] | None = None) -> tuple[dict[str, Encoded], Losses]:
         """Return the entries without copying their tensors, and the ones that cannot be encoded."""
-        get_anchors = functools.cache(self.tensors.find_anchors)
-        live, closures = self.roots.get_live(), Closures(self.graph, self.roots.is_carried)
-        encoder = Encoder(self.graph, read_contents, get_anchors, abridge=abridge, live=live, closures=closures)
         entries = self._sort(keys if keys is not None else self._list_carried_keys(abridge=abridge))
+        return self._encode(entries, abridge=abridge, is_whole=keys is None)
+
+    def _encode(
+        self, entries: dict[str, Carrier], *, abridge: bool, is_whole: bool
+    ) -> tuple[dict[str, Encoded], Losses]:
+        get_anchors, name_hook = functools.cache(self.tensors.find_anchors), self.hooks.create_namer(entries)
+        live, closures = self.roots.get_live(), Closures(self.graph, self.roots.is_carried)
+        encoder = Encoder(
+            self.graph, read_contents, get_anchors, abridge=abridge, live=live, closures=closures, name_hook=name_hook
+        )
         encoded: dict[str, Encoded] = {}
         lost: Losses = {}
         covered: list[str] = []
@@ -212,8 +219,12 @@ class StateTracker:
                     lost[f"{self.describe(key)} ({error})"] = self._weigh(key, error.kind)
         for key, kind in self._variables.drop_flags(entries, encoded, covered).items():
             lost[f"{self.describe(key)} (its owner has created something that cannot be copied)"] = kind
-        if keys is None:
-            for key in sorted(closures.list_detached() & encoded.keys()):
+        if is_whole:
+            detached = closures.list_detached()
+            if refused := self.hooks.list_refused(entries, encoded, detached):  # Their handles must not be copied.
+                rest = {key: carrier for key, carrier in entries.items() if key not in refused}
+                return self._encode(rest, abridge=abridge, is_whole=True)
+            for key in sorted(detached & encoded.keys()):
                 cause = "its function shares a variable with other code that may change it"
                 lost[f"{self.describe(key)} ({cause})"] = self._weigh(key, Deviation.INCOMPLETE)
             self._encoded_keys = set(encoded)
@@ -332,6 +343,7 @@ class StateTracker:
                 write(key, encoded, decode)
             except _MISFITS as error:
                 failures |= self._describe_misfit(key, error)
+        self.hooks.bind(decoder.handles)
         # `load_state_dict` replaces the groups of an inner optimizer, which now has its tracked ones again. The outer
         # one must share these groups, or its scheduler would set learning rates that nothing uses.
         tracked = {id(new): old for o, groups in loaded for new, old in zip(groups, o.param_groups, strict=False)}

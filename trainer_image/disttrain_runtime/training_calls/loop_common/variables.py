@@ -24,6 +24,7 @@ from torch.utils.data import DataLoader, IterableDataset
 
 from disttrain_runtime.recovery.state.exempt import is_client, is_exempt
 from disttrain_runtime.recovery.tracking import holders, positions
+from disttrain_runtime.recovery.tracking.functions import holds_handles
 from disttrain_runtime.recovery.tracking.kinds import Kind, classify, is_script_module
 from disttrain_runtime.training_calls.frames import read_frame, write_frame
 from disttrain_runtime.training_calls.loop_common.liveness import Names, find_live_variables, find_overwritten_variables
@@ -81,7 +82,8 @@ class FrameVariables:
     def _list_values(self, frames: Sequence[FrameType]) -> Iterator[tuple[str, Any]]:
         for index, (prefix, frame) in enumerate(_name_frames(frames)):
             names = list_live_names(frame)
-            for name, value in read_frame(frame, names).items():
+            # A hook is carried only with its handle, even if the script never reads that.
+            for name, value in read_frame(frame, names, holds_handles).items():
                 kind = classify(value)
                 if _has_position(value, kind):  # A variable that the loop assigns to may hold another file by now.
                     identity, path = "", None
@@ -92,7 +94,7 @@ class FrameVariables:
                     self.iterators[prefix + name] = value
                 elif kind is Kind.FUNCTION:
                     self.functions[prefix + name] = str(getattr(value, "__qualname__", type(value).__name__))
-                elif kind is Kind.RESOURCE and _is_of_process(value):
+                elif kind is Kind.RESOURCE and _is_of_process(value) and not holds_handles(value):
                     continue  # A new process gets these by running the code before the loop.
                 elif index or name in self._assigned:
                     yield prefix + name, value

@@ -6,7 +6,8 @@ if step == 1000:  # A process that resumes at step 1500 never runs this.
 ```
 
 Only the script's own hooks are carried. A framework adds its hooks in each process, and those of any other library
-make the state incomplete, because that library may keep records of them.
+make the state incomplete, because that library may keep records of them. A handle travels with the variable that has
+it, and is bound to the new hook after the load.
 """
 
 from __future__ import annotations
@@ -48,7 +49,9 @@ Slot = tuple[str, int]
 
 
 class Hooks(Carrier):
-    """An owner has an entry if the names of its hooks have changed, so a script may register one anew in each step.
+    """An owner has an entry if its hooks have changed.
+
+    One without a copy is lost only if their names have changed too, so a script may register one anew in each step.
 
     Args:
         graph: The objects of the set-up.
@@ -79,6 +82,8 @@ class Hooks(Carrier):
         """A weak reference to the handle of each added hook that has been looked for, by its ID."""
         self._loaded: dict[str, list[str]] = {}
         """The names of the hooks that a load has left, until the first step has ended."""
+        self._registered: dict[str, RemovableHandle] = {}
+        """The handles that `write` has got, by the names from `_name_added`."""
 
     def _find_owner(self, path: str) -> Any:
         tables: list[Mapping[str, object]] = [self._modules, self._parameters, self._list_optimizers()]
@@ -95,7 +100,45 @@ class Hooks(Carrier):
 
     @override
     def list_keys(self, *, abridge: bool) -> Iterable[str]:
-        return [path + self.suffix for path in _list_changed(self._script_hooks, self._read_names()[0])]
+        for path in {**self._script_hooks, **self._read_names()[0]}:
+            # The others are the global hooks, or those of a new optimizer.
+            if self._graph.is_known(owner := self._find_owner(path)) and (
+                _select_own(_read_slots(owner)).keys() != _select_own(self._initial.get(path, {})).keys()
+            ):
+                yield path + self.suffix
+
+    def _list_added(self, key: str) -> dict[Slot, Any]:
+        path = key.removesuffix(self.suffix)
+        initial, slots = self._initial.get(path, {}), _select_own(_read_slots(self._find_owner(path)))
+        return {slot: hook for slot, hook in slots.items() if slot not in initial}
+
+    def _name_added(self, key: str) -> Iterator[tuple[str, object, int]]:
+        """Yield a name that any process agrees on, the table and the ID of each hook that training has added."""
+        tables = get_hook_tables(self._find_owner(key.removesuffix(self.suffix)))
+        for index, (method, number) in enumerate(self._list_added(key)):
+            if method != _FORWARD:
+                yield f"{key}#{index}", tables[method], number
+
+    def create_namer(self, keys: Iterable[str]) -> Callable[[RemovableHandle], str | None]:
+        """Return the `name_hook` of an `Encoder` that reads the entries with these keys, of any carrier."""
+        added = (each for key in filter(self.takes, keys) for each in self._name_added(key))
+        names = {(id(table), number): name for name, table, number in added}
+        return lambda handle: names.get((id(handle.hooks_dict_ref()), handle.id))
+
+    def list_refused(self, keys: Iterable[str], encoded: Mapping[str, Encoded], detached: Collection[str]) -> set[str]:
+        """Return the keys whose hooks must be left out, given all entries and `Closures.list_detached`."""
+        # A load may leave out a value that has an output, and the script could then not remove the copy of the hook.
+        copied = {name for entry in encoded.values() if not entry.has_outputs for name in entry.handles}
+        refused = set()
+        for key in filter(self.takes, keys):
+            path = key.removesuffix(self.suffix)
+            is_renewed = self._script_hooks.get(path) == self._read_names()[0].get(path)
+            others = ((table, number) for name, table, number in self._name_added(key) if name not in copied)
+            # The search for a handle would be too slow for a hook that each step renews.
+            has_handle = any(is_renewed or self._has_handle(*each) for each in others)
+            if key not in encoded or has_handle or (is_renewed and key in detached):
+                refused.add(key)
+        return refused
 
     def list_lost(self, carried: Collection[str]) -> list[str]:
         """Return the paths of the objects whose hooks a new process would not have, given the keys of the entries."""
@@ -107,14 +150,10 @@ class Hooks(Carrier):
     def read(self, key: str, encoder: Encoder) -> Encoded | None:
         path = key.removesuffix(self.suffix)
         owner, initial = self._find_owner(path), self._initial.get(path, {})
-        if not self._graph.is_known(owner):  # These are the global hooks, or those of a new optimizer.
-            return None
         slots = _read_slots(owner)
         added = []
         for index, ((method, number), hook) in enumerate(slots.items()):
             if (method, number) not in initial and _is_own(hook):
-                if method != _FORWARD and self._has_handle(get_hook_tables(owner)[method], number):
-                    return None  # The script could not remove the copy.
                 is_first = any(slot in initial and slot[0] == method for slot in list(slots)[index:])
                 added.append([method, hook, list_hook_options(owner, method, number) + ["prepend"] * is_first])
         kept = [[_name(hook), slot in slots] for slot, hook in initial.items() if _is_own(hook)]
@@ -137,24 +176,34 @@ class Hooks(Carrier):
             owner, (kept, added) = self._find_owner(path), decode(key, encoded)
         except LookupError as error:
             raise MissingFunctionError(key) from error
-        initial = {slot: hook for slot, hook in self._initial.get(path, {}).items() if _is_own(hook)}
+        initial = _select_own(self._initial.get(path, {}))
         is_same = owner is not None and [name for name, _ in kept] == list(map(_name, initial.values()))
         remaining = set(compress(initial, (is_kept for _, is_kept in kept)))
         is_allowed = all(functions.is_allowed(hook) for _, hook, _ in added)
         if not (is_same and is_allowed and remaining <= _read_slots(owner).keys()):
             raise MissingFunctionError(key)
         # This includes the hooks that the script has registered again on its way to the position.
-        for (method, number), hook in _read_slots(owner).items():
-            if (method, number) not in remaining and _is_own(hook):
-                table, name = (vars(owner), method) if method == _FORWARD else (get_hook_tables(owner)[method], number)
-                del table[name]
-        prepended = [each for each in reversed(added) if "prepend" in each[2]]
-        for method, hook, options in prepended + [each for each in added if "prepend" not in each[2]]:
+        _remove(owner, _select_own(_read_slots(owner)).keys() - remaining)
+        for index in sorted(range(len(added)), key=lambda index: ~index if "prepend" in added[index][2] else index):
+            method, hook, options = added[index]
             if method == _FORWARD:
                 vars(owner)[method] = hook
             else:
-                register_hook(owner, method, hook, options)
+                self._registered[f"{key}#{index}"] = register_hook(owner, method, hook, options)
         self._loaded[path] = [_name(hook) for hook in _read_slots(owner).values() if _is_own(hook)]
+
+    def bind(self, handles: Mapping[str, RemovableHandle]) -> None:
+        """Make `Decoder.handles` remove the hooks that have been written since the last call."""
+        registered, self._registered = self._registered, {}
+        for name in registered.keys() & handles.keys():
+            vars(handles[name]).update(vars(registered[name]))
+
+    def remove_added(self, loaded: Collection[str]) -> None:
+        """Remove the hooks that the script has added on its way to the position, but had removed before the save."""
+        for key in set(self.list_keys(abridge=False)).difference(loaded):
+            path = key.removesuffix(self.suffix)
+            if self._initial.get(path, {}).keys() <= _read_slots(owner := self._find_owner(path)).keys():
+                _remove(owner, self._list_added(key))
 
     def list_repeated(self) -> list[str]:
         """Return the owners that have got a loaded hook once more. Call this after each step. Only one call acts."""
@@ -200,6 +249,16 @@ def _read_slots(owner: Any) -> dict[Slot, Any]:
     tables = get_hook_tables(owner).items()
     slots = {(method, number): hook for method, table in tables for number, hook in (table or {}).items()}
     return slots | {(_FORWARD, id(each)): each for each in _list_forward(owner)}
+
+
+def _select_own(slots: Mapping[Slot, Any]) -> dict[Slot, Any]:
+    return {slot: hook for slot, hook in slots.items() if _is_own(hook)}
+
+
+def _remove(owner: Any, slots: Iterable[Slot]) -> None:
+    for method, number in slots:
+        table, name = (vars(owner), method) if method == _FORWARD else (get_hook_tables(owner)[method], number)
+        del table[name]
 
 
 def _list_forward(owner: Any) -> list[Any]:

@@ -8,6 +8,7 @@ from typing import Any
 from weakref import WeakSet
 
 from torch import nn
+from torch.utils.hooks import RemovableHandle
 from typing_extensions import override
 
 from disttrain_runtime.rank.checks import Deviation
@@ -74,6 +75,9 @@ class Variables(Carrier):
         scope, key = self._graph.scopes[path], f"{path}={name}"
         if name in scope.ignored or self._is_restored(value):
             return False
+        is_own = scope.is_script or type(self._graph.find_owner(scope)) is SimpleNamespace
+        if type(value) is RemovableHandle and is_own:
+            return True
         if self._is_set_up_by_process(value):
             if self.resource_reviews.get(key) == self._num_reviews - 1:
                 self._opened.discard(key)
