@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import io
 import json
 from types import SimpleNamespace
 from typing import NamedTuple
@@ -10,6 +11,7 @@ import numpy as np
 import pytest
 
 from disttrain_contract import env
+from disttrain_runtime.recovery.state.rank_state import to_bytes
 from disttrain_runtime.recovery.tracking import encoding
 from disttrain_runtime.recovery.tracking.credentials import decrypt_credentials, encrypt_credentials
 from support.harness.tracked_state import Process
@@ -59,7 +61,8 @@ def create_process(name, value):
 
 def is_stored(secret, saved):
     forms = (secret,) if type(secret) is str else (secret.hex(), secret.decode("latin-1"))
-    return any(form in entry.text for form in forms for entry in saved.entries.values())
+    parts = [part for each in saved.entries.values() for part in (each.text.encode(), *map(to_bytes, each.tensors))]
+    return any(form.encode("latin-1") in part for form in forms for part in parts)
 
 
 @pytest.mark.parametrize(("secret", "own"), [("hunter2", "its own"), (b"hunter2", b"its own"), (b"\xffkey", b"\xfe")])
@@ -81,6 +84,7 @@ def test_password_is_known_by_the_name_of_its_holder(holder, secret, own, monkey
         ("value", HUGGING_FACE.encode(), True),
         ("value", b"postgres://user:hunter2@db/runs", True),
         ("token", b"\xff" + bytes(range(31)), True),
+        pytest.param("value", b" " * 70_000 + HUGGING_FACE.encode(), True, id="long"),
         ("token", b"\xe2\x96", False),
         ("token", b" the", False),
         ("image", b"\xff://a:b@", False),
@@ -93,6 +97,39 @@ def test_later_job_gets_the_bytes_that_are_no_credential(name, value, is_secret,
     monkeypatch.setenv(env.JOB_SECRET, "later job")
     new = create_process(name, b"its own")
     assert new.load(saved) == {} and getattr(new.owner, name) == (b"its own" if is_secret else value)
+
+
+def read_buffer(value):
+    contents = value.getvalue() if isinstance(value, io.IOBase) else value
+    return contents.encode() if type(contents) is str else bytes(contents)
+
+
+BUFFERS = {
+    "bytearray": (bytearray, lambda value, data: value.__init__(data)),
+    "BytesIO": (io.BytesIO, lambda value, data: (value.truncate(0), value.write(data))),
+    "StringIO": (lambda data: io.StringIO(data.decode()), lambda f, data: (f.truncate(0), f.write(data.decode()))),
+}
+
+
+@pytest.mark.parametrize("is_in_place", [False, True], ids=["new", "in place"])
+@pytest.mark.parametrize(
+    ("name", "secret"),
+    [("value", HUGGING_FACE.encode()), ("password", b"hunter2"), ("value", b" " * 70_000 + HUGGING_FACE.encode())],
+    ids=["form", "name", "long"],
+)
+@pytest.mark.parametrize("kind", BUFFERS)
+def test_credential_in_a_buffer(kind, name, secret, is_in_place, monkeypatch):
+    create, write = BUFFERS[kind]
+    old, same, later = (Process(lambda: SimpleNamespace(**{name: create(b"its own")})) for _ in range(3))
+    if is_in_place:
+        write(getattr(old.owner.value, name), secret)
+    else:
+        setattr(old.owner.value, name, create(secret))
+    monkeypatch.setenv(env.JOB_SECRET, "first job")
+    assert not is_stored(secret.strip(), saved := old.save())
+    for job, new, expected in (("first job", same, secret), ("later job", later, b"its own")):
+        monkeypatch.setenv(env.JOB_SECRET, job)
+        assert new.load(saved) == {} and read_buffer(getattr(new.owner.value, name)) == expected
 
 
 @pytest.mark.parametrize("create", [list, lambda items: np.array(items, object)], ids=["list", "array"])

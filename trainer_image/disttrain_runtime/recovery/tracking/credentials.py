@@ -35,6 +35,8 @@ _NAME_HINT = re.compile("auth|cookie|pass|secret|credential|sas|jwt|bearer|key|t
 """Each secret name contains one of these. Searching for them spares the keys of a large dict the exact test."""
 _LOGIN_NAME = re.compile(r"(?<![a-z0-9])auth\W*$", re.IGNORECASE)
 """A string with this name is usually a method, but a pair is a user and a password."""
+_MAX_SEARCHED_BYTES = 1024 * 1024
+"""More bytes are data, such as a corpus, which would take too long to search for each snapshot."""
 _RANDOM_TEXT = "a1" * 8
 """This is a credential only under a name that says so."""
 
@@ -57,7 +59,7 @@ def encrypt_credentials(node: Any, name: str = "") -> Any:
         return node
     if len(node) == 2 and node[0] == "bytes" and types == {str}:
         with suppress(ValueError):  # These may also be two strings of the script.
-            return _encrypt(node, "bytes ") if _is_credential_in_bytes(bytes.fromhex(node[1]), name) else node
+            return _encrypt(node, "bytes ") if is_credential_in_bytes(bytes.fromhex(node[1]), name) else node
     if name:
         node = encrypt_items(node, name)
     if len(node) > _MAX_SEARCHED_ITEMS and types == {str}:
@@ -84,7 +86,7 @@ def encrypt_items(node: Any, name: str) -> Any:
             return [*node[:-1], encrypted]
         case ["bytes", str()]:
             return encrypt_credentials(node, name)
-        case ["columns" | "tuples" | "lists", *_, column]:
+        case ["columns" | "tuples" | "lists", *_, column] | ["new", "holder", _, column]:
             return [*node[:-1], encrypt_items(column, name)]
         case ["shared", positions, new, known]:
             return ["shared", positions, encrypt_items(new, name), known]
@@ -109,7 +111,7 @@ def _is_secret_name(name: str) -> bool:
 
 def decrypt_credentials(text: str, name: str) -> str:
     """Invert `encrypt_credentials` in the JSON text of its result. Those of another job become placeholders."""
-    return _ENCRYPTED.sub(lambda match: _decrypt(bytes.fromhex(match[2]), name, "bytes" if match[1] else "str"), text)
+    return _ENCRYPTED.sub(lambda match: _decrypt(match, name), text)
 
 
 def seal_digest(digest: str) -> str:
@@ -117,7 +119,15 @@ def seal_digest(digest: str) -> str:
     return cipher.authenticate(b"digest " + digest.encode()).hex()
 
 
-def _is_credential_in_bytes(data: bytes, name: str) -> bool:
+def can_decrypt(text: str, name: str) -> bool:
+    """Return whether this job has encrypted all credentials in a text, and log it if not."""
+    return all(decrypt_credentials(match[0], name) != _build_placeholder(match) for match in _ENCRYPTED.finditer(text))
+
+
+def is_credential_in_bytes(data: bytes, name: str) -> bool:
+    """Return whether some bytes must be encrypted, given the variable or the key that has them."""
+    if len(data) > _MAX_SEARCHED_BYTES:
+        return False
     try:
         text = data.decode()
     except UnicodeDecodeError:  # An image may have the form of a credential by chance, so only the name counts.
@@ -139,11 +149,15 @@ def _encrypt(node: Any, label: str = "") -> str:
     return _MARK + label + cipher.encrypt(json.dumps(node).encode()).hex()
 
 
-def _decrypt(encrypted: bytes, name: str, type_name: str) -> str:
-    if (data := cipher.decrypt(encrypted)) is not None:
+def _decrypt(match: re.Match[str], name: str) -> str:
+    if (data := cipher.decrypt(bytes.fromhex(match[2]))) is not None:
         return data.decode()
     _report_omission(name)
-    return json.dumps(["output", type_name, None])  # This decodes to a `Placeholder`.
+    return _build_placeholder(match)
+
+
+def _build_placeholder(match: re.Match[str]) -> str:
+    return json.dumps(["output", "bytes" if match[1] else "str", None])  # This decodes to a `Placeholder`.
 
 
 @cache

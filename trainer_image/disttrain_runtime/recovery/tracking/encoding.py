@@ -52,7 +52,12 @@ from disttrain_runtime.recovery.tracking.classes import (
 )
 from disttrain_runtime.recovery.tracking.columns import ColumnDecoder, ColumnEncoder, NotPlainError
 from disttrain_runtime.recovery.tracking.contents import read_contents
-from disttrain_runtime.recovery.tracking.credentials import decrypt_credentials, encrypt_credentials, has_secret_name
+from disttrain_runtime.recovery.tracking.credentials import (
+    decrypt_credentials,
+    encrypt_credentials,
+    has_secret_name,
+    is_credential_in_bytes,
+)
 from disttrain_runtime.recovery.tracking.graph import MISSING, ObjectGraph, is_inside, is_script_function
 from disttrain_runtime.recovery.tracking.kinds import (
     FROZEN_DICTS,
@@ -217,7 +222,7 @@ class Encoder:
             return value
         if value is MISSING:
             return ["missing"]
-        if type(value) is bytes and len(value) > self._MAX_HEX_BYTES:
+        if type(value) is bytes and len(value) > self._MAX_HEX_BYTES and not is_credential_in_bytes(value, self._name):
             return ["buffer", self._add_tensors([from_bytes(value)])]
         kind = classify(value)
         if kind is Kind.VALUE:
@@ -729,7 +734,7 @@ class Decoder:
             "array dtype": lambda name: sys.modules["numpy"].dtype(name),
             "native": self._decode_native,
             "table": self._decode_table,
-            "holder": lambda name, contents: holders.create(name, self._decode(contents)),
+            "holder": self._decode_holder,
             "range": range,
             "time": datetime.datetime.fromisoformat,
             "date": datetime.date.fromisoformat,
@@ -800,6 +805,11 @@ class Decoder:
     def _decode_output(self, name: str, progress: int | str | None, path: str | None = None) -> Placeholder:
         self.has_outputs = True
         return Placeholder(name, progress, path)
+
+    def _decode_holder(self, name: str, node: Any) -> Any:
+        contents = self._decode(node)
+        # A buffer with the credential of an earlier job is left out.
+        return contents[0] if type(contents[0]) is Placeholder else holders.create(name, contents)
 
     def _decode_table(self, parts: Any) -> Any:
         self.has_data = True

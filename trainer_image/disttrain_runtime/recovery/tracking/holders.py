@@ -147,9 +147,11 @@ def read(value: Any) -> Any:
     if isinstance(value, io.StringIO):
         return value.getvalue(), value.tell()
     if isinstance(value, io.BytesIO):
-        return from_bytes(value.getvalue()), value.tell()
-    if isinstance(value, bytearray | array.array):
-        return from_bytes(bytes(value)), getattr(value, "typecode", None)
+        return value.getvalue(), value.tell()
+    if isinstance(value, bytearray):  # The encoder finds a credential in bytes, and not in a tensor.
+        return bytes(value), None
+    if isinstance(value, array.array):
+        return from_bytes(bytes(value)), value.typecode
     try:
         return from_bytes(value.serialize()), None
     except (AttributeError, sys.modules["sqlite3"].Error) as error:  # Python 3.10 lacks the method.
@@ -185,7 +187,7 @@ def write(value: Any, contents: Any) -> None:
     elif isinstance(value, io.StringIO | io.BytesIO):
         _write_file(value, data, detail)
     elif isinstance(value, bytearray):
-        _write_sequence(value, to_bytes(data))
+        _write_sequence(value, _read_bytes(data))
     elif isinstance(value, array.array):
         _write_sequence(value, array.array(detail, to_bytes(data)))
     elif (view := _view_c_data(value)) is not None:
@@ -198,9 +200,13 @@ def write(value: Any, contents: Any) -> None:
             raise ValueError("the database is in use") from error
 
 
+def _read_bytes(data: Any) -> bytes:
+    return data if type(data) is bytes else to_bytes(data)  # Earlier releases have stored a tensor.
+
+
 def _write_file(file: Any, data: Any, position: int) -> None:
     if isinstance(file, io.BytesIO):
-        data = to_bytes(data)
+        data = _read_bytes(data)
     try:
         file.seek(0)
         file.truncate()

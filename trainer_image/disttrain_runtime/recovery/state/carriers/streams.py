@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterable
+from dataclasses import replace
 from typing import Any
 
 from typing_extensions import override
@@ -13,6 +14,7 @@ from disttrain_runtime.recovery.state.carriers.base import Carrier, Decode, Lost
 from disttrain_runtime.recovery.state.carriers.variables import Variables
 from disttrain_runtime.recovery.tracking import holders, positions
 from disttrain_runtime.recovery.tracking.contents import read_contents
+from disttrain_runtime.recovery.tracking.credentials import can_decrypt, encrypt_text
 from disttrain_runtime.recovery.tracking.encoding import Encoded, Encoder, EncodingError
 from disttrain_runtime.recovery.tracking.graph import ObjectGraph, is_inside
 from disttrain_runtime.recovery.tracking.kinds import Kind
@@ -117,11 +119,14 @@ class Contents(Carrier):
         # A preview leaves this entry out, so no other entry may refer to the objects in it.
         own = Encoder(self._graph, read_contents, abridge=encoder.abridge)
         try:
-            return own.encode(key, holders.read(self.get_value(key)))
+            encoded = own.encode(key, holders.read(self.get_value(key)))
         except (EncodingError, ValueError):
             raise LostEntryError("they cannot be copied", Deviation.INCOMPLETE) from None
+        return replace(encoded, text=encrypt_text(encoded.text, key.removesuffix(self.suffix)))
 
     @override
     def write(self, key: str, encoded: Encoded, decode: Decode) -> None:
-        holders.write(self.get_value(key), decode(key, encoded))
-        self._initial.pop(key.removesuffix(self.suffix), None)
+        path, value = key.removesuffix(self.suffix), self.get_value(key)
+        if holders.is_queue(value) or can_decrypt(encoded.text, path):  # A later job keeps its own credential.
+            holders.write(value, decode(key, encoded))
+            self._initial.pop(path, None)
