@@ -2,6 +2,7 @@
 
 import configparser
 import ctypes
+import gc
 import json
 import socket
 import threading
@@ -16,7 +17,15 @@ import pytest
 import torch
 from scipy.sparse import lil_matrix
 from torch import distributions, nn
-from torch.utils.data import ConcatDataset, DataLoader, DistributedSampler, Subset, TensorDataset
+from torch.utils.data import (
+    ConcatDataset,
+    DataLoader,
+    DistributedSampler,
+    Subset,
+    SubsetRandomSampler,
+    TensorDataset,
+    WeightedRandomSampler,
+)
 
 from disttrain_runtime.rank.checks import Deviation
 from disttrain_runtime.recovery.tracking import adapters, tables
@@ -281,3 +290,29 @@ def test_plain_objects_do_not_change_the_paths_in_stored_states():
     graph.add({"registered": registered})
     graph.add_plain()
     assert graph.paths[id(registered)] == "registered" and graph.paths[id(parser._sections)] == "all[0]._sections"
+
+
+def test_tables_of_the_set_up_are_freed_with_the_call():
+    reference = weakref.ref(Process(lambda: None).state.tracker.graph.tables)
+    gc.collect()
+    assert reference() is None
+
+
+@pytest.mark.parametrize(
+    ("create", "is_share"),
+    [
+        (lambda rank: WeightedRandomSampler([1.0 + rank, 0.5, 2.0, 1.0], 2), False),
+        (lambda rank: WeightedRandomSampler([float(index % 2 == rank) for index in range(4)], 2), True),
+        (lambda rank: SubsetRandomSampler(range(rank, 4, 2)), True),
+    ],
+    ids=["weights", "mask", "indices"],
+)
+def test_samplers_of_the_old_ranks_differ_only_if_they_are_shares(create, is_share):
+    def digest(rank):
+        old, new = Process(lambda: None), Process(lambda: None)
+        old.owner.value = create(rank)
+        assert new.load(old.save(), is_resized=True) == {}
+        _loader = DataLoader(range(4), sampler=new.owner.value)
+        return new.state.tracker.shares.digest_copies()
+
+    assert digest(0) and (digest(0) != digest(1)) == is_share

@@ -207,7 +207,7 @@ class Assignments:
         self._owners[path].is_from_training = True
         if (live := _encode_rows(table)) is None or live.digest != saved.digest:
             try:
-                tables.replace_rows(table, tables.current.build(*_decode(saved.data)[0]))
+                tables.replace_rows(table, tables.get_current().build(*_decode(saved.data)[0]))
                 self.has_written = True
             except Exception:  # An edit may have changed the datasets of the set-up. The batches then decide.
                 logger.warning("the rows of the loader's %s cannot be restored", path.lstrip("."), exc_info=True)
@@ -375,14 +375,14 @@ def _encode(value: Any, name: str) -> Member | None:
 
 
 def _is_new_table(table: Any) -> bool:
-    return tables.is_table(table) and not (tables.is_splits(table) or tables.current.is_initial(table))
+    return tables.is_table(table) and not (tables.is_splits(table) or tables.get_current().is_initial(table))
 
 
 def _encode_rows(table: Any) -> Member | None:
     """Return None for a table that is too large, or that has cells without a copy."""
     with suppress(Exception):
-        if tables.current.is_small(table):
-            parts = tables.current.describe(table, has_format=False)
+        if tables.get_current().is_small(table):
+            parts = tables.get_current().describe(table, has_format=False)
             data = _join(Encoder(_create_graph(), read_contents).encode("", parts), _ROWS)
             return Member(digest_contents(data), data)
     return None
@@ -390,7 +390,7 @@ def _encode_rows(table: Any) -> Member | None:
 
 def _create_graph() -> ObjectGraph:
     graph = ObjectGraph({}, {})
-    graph.tables = tables.current
+    graph.tables = tables.get_current()
     return graph
 
 

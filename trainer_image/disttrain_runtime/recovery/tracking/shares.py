@@ -6,7 +6,8 @@ labelled = Subset(pool, labelled.indices + hardest)  # This is state, and begins
 ```
 
 As with what training assigns to a loader, a copy is restored only in place of a value that the resize has not changed.
-Where a rank has none, the ranks compare their copies after the first step. If these differ, the state is incomplete.
+Where a rank has none, the ranks compare their copies after the first step. If these differ, the state is incomplete,
+unless they are samplers that only give the same samples other weights.
 """
 
 from __future__ import annotations
@@ -19,6 +20,7 @@ from typing import Any
 from weakref import WeakValueDictionary
 
 import xxhash
+from torch.utils.data import Sampler
 
 from disttrain_contract.credentials import find_credential
 from disttrain_runtime.recovery.tracking import plain, tables
@@ -61,7 +63,8 @@ class Shares:
     def note_copies(self, values: Iterable[Any]) -> None:
         """Note the datasets and samplers that a load has created, which a later load may replace."""
         for value in values:
-            self._copies[id(value)], self._digests[id(value)] = value, digest_sample(value, self._paths)
+            digest = digest_sample(value, self._paths, has_weights=not isinstance(value, Sampler))
+            self._copies[id(value)], self._digests[id(value)] = value, digest
 
     def digest_copies(self) -> str:
         """Return a digest of the copies from which a loader reads, or an empty string if there are none."""
@@ -76,11 +79,21 @@ class Shares:
         return digest_sample(own) != digest_sample(copy)  # The script has built it again on its way to the position.
 
 
-def digest_sample(value: Any, skipped: Container[int] = ()) -> int:
-    """Return a digest of the sizes and the first items of a value, at a cost that does not grow with its size."""
+def digest_sample(value: Any, skipped: Container[int] = (), *, has_weights: bool = True) -> int:
+    """Return a digest of the sizes and the first items of a value, at a cost that does not grow with its size.
+
+    Without `has_weights`, it only tells of each float whether it is zero.
+    """
     with suppress(Exception):  # A tensor may have no data.
-        return xxhash.xxh3_64_intdigest(repr(list(islice(_list_sample(value, 0, skipped), _MAX_ITEMS))).encode())
+        sample = list(islice(_list_sample(value, 0, skipped), _MAX_ITEMS))
+        return xxhash.xxh3_64_intdigest(repr(sample if has_weights else _drop_weights(sample)).encode())
     return 1
+
+
+def _drop_weights(item: Any) -> object:
+    if type(item) in (list, tuple):
+        return list(map(_drop_weights, item))
+    return bool(item) if type(item) is float else item
 
 
 def _list_sample(value: Any, depth: int, skipped: Container[int]) -> Iterator[object]:

@@ -12,7 +12,8 @@ never read. Other rows are stored in Arrow's own format, which holds no code. A 
 from __future__ import annotations
 
 import sys
-from collections.abc import Iterator, Mapping, MutableMapping
+import weakref
+from collections.abc import Callable, Iterator, Mapping, MutableMapping
 from functools import cached_property
 from typing import Any
 
@@ -225,8 +226,13 @@ class Sources:
         return module.concat_tables(parts, axis=1)
 
 
-current = Sources({})
-"""The sources of the latest training call, for the records of its loaders."""
+current: Callable[[], Sources | None] = weakref.ref(Sources({}))
+"""A weak reference to the sources of the latest training call, whose transforms may lead to its model."""
+
+
+def get_current() -> Sources:
+    """Return the sources of the training call, for the records of its loaders."""
+    return current() or Sources({})
 
 
 def _locate(chunk: Any) -> object:

@@ -8,6 +8,7 @@ finds, reads and writes the entries of each kind, and the tracker decides their 
 from __future__ import annotations
 
 import functools
+import weakref
 from collections.abc import Callable, Collection, Iterable, Mapping
 from typing import Any
 
@@ -129,7 +130,7 @@ class StateTracker:
         if auxiliary := [p for optimizer in own for p in list_parameters(optimizer) if id(p) not in known]:
             graph.add({"the gradients outside the model": ExternalParameters(auxiliary, tuple)})
         graph.add_plain()
-        tables.current = graph.tables
+        tables.current = weakref.ref(graph.tables)
         if roots.has_modes:
             graph.add({MODES: Modes(list(graph.list_modules().values()), parameters)})
         return {graph.paths[id(parameter)]: parameter for parameter in parameters}, external
