@@ -239,7 +239,7 @@ def _list_changed(old: Mapping[str, list[str]] | None, new: Mapping[str, list[st
 
 def _read_tables(owners: Mapping[str, Any], names: Sequence[str]) -> Iterator[tuple[str, list[Any]]]:
     """Yield the hooks in each of the named tables that has any, after the path of its owner."""
-    attributes = list(map(vars, owners.values()))
+    attributes: list[Any] = list(map(vars, owners.values()))
     for name in names:
         for path in compress(owners, map(dict.get, attributes, repeat(name))):
             yield path, _list_forward(owners[path]) if name == _FORWARD else list(vars(owners[path])[name].values())
