@@ -160,7 +160,7 @@ def describe_os_error(error: OSError, volume: Volume) -> str:
             fix = choose_wording(cluster="enlarge the claim", local="free some space")
             return f"the {VOLUME_FULL} ({_format_free_space(directory)} free at {directory}): {fix}"
         case "ReadOnly":
-            fix = choose_wording(cluster="check the claim's access mode and fsGroup", local="use another --output-dir")
+            fix = choose_wording(cluster="check the claim's access mode and fsGroup", local="make it writable")
             return f"the checkpoint volume is read-only at {directory} ({error.strerror}): {fix}"
         case _ if error.errno in _UNSUPPORTED_ERRNOS:
             alternative = choose_wording(cluster="StorageClass", local="--output-dir")

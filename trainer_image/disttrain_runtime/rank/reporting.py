@@ -127,7 +127,7 @@ class Reporter:
                 logger.info("checkpoint of step %d: %.1f MB in %.2f s, %s", event.step, size, event.seconds, event.path)
         else:
             self._send(RankEvent.CHECKPOINT_PROBLEM, event)
-            logger.warning("checkpoint of step %d was not saved: %s; training continues", event.step, event.message)
+            logger.warning("checkpoint of step %d was not saved: %s", event.step, event.message)
 
     def report_waiting_save(self, problem: CheckpointProblem) -> None:
         """Report that a save of the script waits for room on the volume."""

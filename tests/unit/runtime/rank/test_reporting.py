@@ -67,7 +67,7 @@ def test_everything_is_logged_without_agent(caplog: pytest.LogCaptureFixture) ->
         "checkpoint skipped: step 50: torn",
         "restored from step 40, sha256:000000000000, verified",
         "step 41/300  epoch 2  mean loss 0.5321  1240 samples/s  accuracy 0.9712",
-        "checkpoint of step 50 was not saved: the checkpoint volume is full; training continues",
+        "checkpoint of step 50 was not saved: the checkpoint volume is full",
     ]
 
 
