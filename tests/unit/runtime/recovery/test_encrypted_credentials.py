@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import io
 import json
+from collections import deque
 from types import SimpleNamespace
 from typing import NamedTuple
 
@@ -11,6 +12,7 @@ import numpy as np
 import pytest
 
 from disttrain_contract import env
+from disttrain_runtime.rank.checks import Deviation
 from disttrain_runtime.recovery.state.rank_state import to_bytes
 from disttrain_runtime.recovery.tracking import encoding
 from disttrain_runtime.recovery.tracking.credentials import decrypt_credentials, encrypt_credentials
@@ -97,6 +99,15 @@ def test_later_job_gets_the_bytes_that_are_no_credential(name, value, is_secret,
     monkeypatch.setenv(env.JOB_SECRET, "later job")
     new = create_process(name, b"its own")
     assert new.load(saved) == {} and getattr(new.owner, name) == (b"its own" if is_secret else value)
+
+
+@pytest.mark.parametrize("holder", [list, set, deque, lambda items: {"queue": list(items)}])
+def test_later_job_does_not_lose_items_silently(holder, monkeypatch):
+    old = create_process("urls", holder([]))
+    old.owner.urls = holder([f"postgres://user:hunter{number}@db/runs" for number in range(3)])
+    saved = old.save()
+    monkeypatch.setenv(env.JOB_SECRET, "later job")
+    assert list(create_process("urls", holder([])).load(saved).values()) == [Deviation.INCOMPLETE]
 
 
 def read_buffer(value):

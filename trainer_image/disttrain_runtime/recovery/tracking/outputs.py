@@ -76,6 +76,12 @@ class Placeholder:
     path: str | None = None
 
 
+_CREDENTIALS = (Placeholder("str", None), Placeholder("bytes", None))
+_LOST_ITEM = object()
+"""Stands for a credential of an earlier job that is missing from a list. A script fetches a missing token again, but
+nothing fills such a list, which may be a queue of signed URLs."""
+
+
 def has_contents(value: Any) -> bool:
     """Return whether an object of the kind `RESOURCE` has data that another process would lack."""
     return holders.holds_data(value) or is_view_of_data(value)
@@ -167,13 +173,18 @@ def fill_placeholders(
         if absent and (not is_present or kind in (Kind.TUPLE, Kind.ARRAY)):
             results[id(item)] = _ABSENT
         elif any(filled[key] is not part for key, part in parts.items()):
-            omitted.extend(parts[key] for key in absent)
+            omitted.extend(_mark_lost_item(item, parts[key]) for key in absent)
             filled |= {key: own_parts.get(key, _ABSENT) for key in absent}
             results[id(item)] = _write_parts(item, {key: part for key, part in filled.items() if part is not _ABSENT})
         return results[id(item)]
 
     result = fill(value, current)
     return (current, [value]) if result is _ABSENT else (result, omitted)
+
+
+def _mark_lost_item(owner: Any, part: Any) -> Any:
+    is_item = classify(owner) is Kind.CONTAINER and not isinstance(owner, dict)
+    return _LOST_ITEM if is_item and type(part) is Placeholder and part in _CREDENTIALS else part
 
 
 def _has_other_share(first: Any, second: Any) -> bool:
@@ -217,7 +228,9 @@ def may_affect_training(value: Any) -> bool:
     cls: type = type(value)
     if is_service(cls):
         return False
-    if any(type(member) is Placeholder and member.progress is not None for member in list_members(value)):
+    if value is _LOST_ITEM or any(
+        type(member) is Placeholder and member.progress is not None for member in list_members(value)
+    ):
         return True
     if classify_type(cls) not in ENTERED:
         return False
