@@ -51,7 +51,8 @@ def test_listener_can_remove_itself():
     assert calls == [optimizer]
 
 
-def test_one_module_registers_hooks():
+def test_one_module_registers_our_hooks():
     root = Path(disttrain_runtime.__file__).parent
     users = [path for path in root.rglob("*.py") if re.search(r"register_\w*step_(pre|post)_hook", path.read_text())]
-    assert users == [root / "torch_compat" / "updates.py"]
+    # hooks.py adds none of the runtime's own. It puts back those of the script after a recovery.
+    assert sorted(users) == [root / "torch_compat/hooks.py", root / "torch_compat/updates.py"]
