@@ -674,7 +674,7 @@ def test_uncommitted_change_of_a_committed_change_comes_back(job, step, mode):
     script.assert_undisturbed(job)
 
 
-def test_counter_returns_in_a_row_that_the_set_up_has_numbered_anew(job):
+def test_counter_survives_a_new_row_id(job):
     create = "create table if not exists t(id integer primary key autoincrement, a)"
     DatabaseScript(f"{create}; delete from t; insert into t(a) values (0)", "update t set a = a + 1").recover(job)
     assert [a for _, a in read_rows(job.out)] == [6] and job.seen.certain == job.seen.possible == []
