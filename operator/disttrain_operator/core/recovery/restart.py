@@ -158,7 +158,7 @@ def restart_or_fail(
         recorded = source.record_findings(observed, status, cause, choice.source)
         if choice.source in (Source.EARLIER, Source.OWN_RESUME):
             recorded = _record_discarded_steps(observed, recorded, cause)
-        outcome = _give_up_attempt(recorded, choice, now)
+        outcome = _give_up_attempt(recorded, choice, now, is_repeated=cause.repetition is not None)
     else:
         place = _choose_place(observed, status, cause, now)
         if place.response is Conclusion.TOLERATE:
@@ -285,7 +285,7 @@ def _record_discarded_steps(observed: ObservedJob, status: Status, cause: Member
     return replace(status, last_recovery=replace(last, step=reached, step_is_lower_bound=not cause.is_step_exact))
 
 
-def _give_up_attempt(status: Status, choice: SourceChoice, now: datetime) -> _Outcome:
+def _give_up_attempt(status: Status, choice: SourceChoice, now: datetime, *, is_repeated: bool = False) -> _Outcome:
     """Restart from another source. The failure that has started the recovery remains the only one that counts."""
     method, why = choice.failed_method, choice.why[:MAX_CAUSE_LENGTH]
     assert method is not None
@@ -293,9 +293,8 @@ def _give_up_attempt(status: Status, choice: SourceChoice, now: datetime) -> _Ou
         next_method = RecoveryMode.CHECKPOINT.value if source.leaves_snapshot(choice.source, method) else None
         last = replace(last, method=next_method, restored_step=None, source=None, lost_steps=None)
         status = replace(status, last_recovery=last.add_fallback(method, why))
-    message = (
-        f"the recovery from {'the snapshot' if method is RecoveryMode.MEMORY else 'a checkpoint'} has failed: {why}"
-    )
+    origin = "the snapshot" if method is RecoveryMode.MEMORY else "a checkpoint"
+    message = f"the recovery from {origin} {'is repeated as a check' if is_repeated else 'has failed'}: {why}"
     return _Outcome(status, FailureClass.RECOVERY, message, choice, timing.count_remaining_backoff(status, now))
 
 

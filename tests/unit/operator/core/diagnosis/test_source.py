@@ -144,6 +144,7 @@ def test_noisy_job_repeats_its_steps_once():
     job = kill_once()
     give_up(job, reached=53, repetition=REPETITION)
     assert job.recovery.recover_seconds is None and job.status.attempts == 1
+    assert any("the snapshot is repeated as a check" in event.message for event in job.events)
     rules = read_rules(job)
     assert (rules.repetition, rules.tolerates_differences) == (REPETITION, False)
 
