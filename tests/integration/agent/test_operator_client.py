@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 from pathlib import Path, PurePosixPath
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from websockets.asyncio.client import ClientConnection
 
 from disttrain_contract.agent_protocol import AgentState, Report
 from disttrain_contract.messages import LEASE_SECONDS
@@ -67,6 +69,32 @@ async def test_follower_at_start_is_not_logged(
     await rig.stop()
     await until(lambda: "not connected" in caplog.text, "the warning")
     running.cancel()
+
+
+async def test_ended_connections_are_freed(rig: Rig, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    refusals = iter(range(4, -1, -1))
+
+    def elect_leader_last(*_: object) -> float:
+        rig.leader = not next(refusals, 0)
+        return 0.05
+
+    def count_connections() -> int:
+        return sum(type(each) is ClientConnection for each in gc.get_objects())
+
+    monkeypatch.setattr(operator_client, "compute_reconnect_delay", elect_leader_last)
+    (tmp_path / "token").write_text("token-of-a")
+    endpoint = OperatorEndpoint(f"wss://localhost:{rig.port}", rig.certificates.ca, PurePosixPath(tmp_path / "token"))
+    changes: list[bool] = []
+    report, rig.leader = Report(incarnation=1, state=AgentState.RUNNING), False
+    before = count_connections()
+    running = asyncio.create_task(OperatorClient(endpoint, lambda: report, lambda _: None, changes.append).run())
+    gc.disable()  # An agent allocates so little that the collector rarely runs by itself.
+    try:
+        await until(lambda: changes == [True], "the connection")
+        assert count_connections() <= before + 2, "only the last refused one may still be closing"
+    finally:
+        gc.enable()
+        running.cancel()
 
 
 @pytest.mark.parametrize("is_exiting", [False, True])

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import os
 import resource
 import signal
@@ -23,6 +24,7 @@ def main() -> None:
     from disttrain_runtime.agent.app import PodPaths
     from disttrain_runtime.agent.entry import run_agent
 
+    gc.freeze()  # The operator client collects after each connection. Visiting the modules would take ten times longer.
     os._exit(run_agent(os.environ, PodPaths.from_env(os.environ), early_signals))
 
 

@@ -7,6 +7,7 @@ It uses `websockets`, because importing aiohttp alone would take the 300 ms in w
 from __future__ import annotations
 
 import asyncio
+import gc
 import logging
 import math
 import random
@@ -152,6 +153,9 @@ class OperatorClient:
                 self._log_status(f"{type(error).__name__}: {error}")
             failures = 0 if clock() - start_time > LEASE_SECONDS else failures + 1
             await asyncio.sleep(compute_reconnect_delay(failures, wrong_replica, random.uniform(0.2, 1)))
+            # An ended connection is a reference cycle with 300 kB of TLS buffers. The collector counts objects and not
+            # bytes, so it would let dozens of them pile up.
+            gc.collect()
 
     async def _run_connection(self) -> None:
         """Open one connection and use it until it closes.
