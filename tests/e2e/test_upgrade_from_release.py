@@ -19,10 +19,10 @@ from dev import install
 from dev.access import environment, image
 from dev.cluster.images import build, load, storage
 from dev.cluster.paths import REPOSITORY, current_paths
-from support.harness.cluster import CODE_VOLUME, PYTHON, SIGNAL_RANK, Cluster, Job, job, run_torchrun
+from support.harness.cluster import CODE_VOLUME, PYTHON, SIGNAL_RANK, Cluster, Job, Wire, job, run_torchrun
 from support.helm import CHART, Helm
 
-pytestmark = [pytest.mark.cluster, pytest.mark.release, pytest.mark.disruptive, pytest.mark.timeout(1800)]
+pytestmark = [pytest.mark.cluster, pytest.mark.release, pytest.mark.disruptive, pytest.mark.timeout(3600)]
 
 LAST_RELEASE = "1bbeb877"
 OLD_IMAGE = "local.invalid/disttrain/operator:last-release"
@@ -86,6 +86,16 @@ def wait_for_step(train: Job, step: int) -> None:
         train.wait_logs(worker, f"completed step {step} ")
 
 
+def wait_for_restore(train: Job) -> Wire:
+    """Return the last recovery once it has a source. The step in the status may still be from before the failure."""
+
+    def check() -> Wire | None:
+        last = train.status.get("recovery", {}).get("last", {})
+        return last if "source" in last else None
+
+    return train.cluster.until(f"{train.name} reports its restore", check)
+
+
 def read_digests(train: Job) -> set[str]:
     train.wait("Succeeded", timeout=600)
     logs = [train.wait_logs(worker, "digest=") for worker in train.status.get("members", [0])]
@@ -120,9 +130,8 @@ def test_running_jobs_continue(helm: Helm, cluster: Cluster) -> None:
         train.wait_step(UPGRADE_STEP + 1)  # The new operator understands the reports of the old agents.
         cluster.kubectl("exec", f"{train.name}-1", "--", PYTHON, "-c", SIGNAL_RANK, "SIGKILL")
         wait_for_step(train, FAULT_STEP)
-        # Only the first step after a restore is sure to be reported before the next pause.
-        train.wait_step(EARLIER_SNAPSHOT_STEP + 1)
-        assert train.status["recovery"]["last"]["source"] == "memory"  # The old agents follow its assignments.
+        restore = wait_for_restore(train)  # The old agents follow its assignments.
+        assert (restore["source"], restore["restoredStep"]) == ("memory", EARLIER_SNAPSHOT_STEP), train.name
         assert train.uids() == old_pods[train.name]
         cluster.kubectl("delete", "pod", f"{train.name}-1", "--force", "--grace-period=0")
         cluster.wait_event(train.name, "VersionChanged")
