@@ -87,7 +87,7 @@ def _conclude(observed: ObservedJob, status: Status, verdict: Verdict, now: date
         return replace(decision, status=replace(decision.status, preflight_time=now))
     if findings:
         message = f"{_describe_pods(observed, findings)}; replacing pods has not helped, so training starts anyway"
-        status = set_warning(status, WarningType.PREFLIGHT, "PreflightInconclusive", message, now)
+        status = set_warning(status, WarningType.PREFLIGHT, "SlowNodeKept", message, now)
     elif verdict.unknown:
         message = f"{_describe_pods(observed, verdict.unknown)}; {verdict.summary}"
         status = set_warning(status, WarningType.PREFLIGHT, "PreflightInconclusive", message, now)

@@ -28,7 +28,7 @@ def check_restore(incarnation: int, restore: Restore, recorded: Checkpoint | Non
         return True, "FromMemory", f"{resumed}, using a snapshot in the memory of its pods"
     skipped = f"; skipped: {'; '.join(restore.skipped)}" if restore.skipped else ""
     if restore.source == "none" and restore.skipped:
-        return False, "SkippedCorrupt", f"no stored state could be used, so training starts at step 0{skipped}"
+        return False, "NothingVerified", f"no stored state could be used, so training starts at step 0{skipped}"
     if restore.source in ("script", "unknown"):
         message = f"the program's own code chose where it resumed{skipped}"
         return (False, "ResumeNotVerified", message) if restore.skipped else None

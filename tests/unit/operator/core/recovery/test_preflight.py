@@ -140,6 +140,7 @@ def test_replacements_are_limited(result: PreflightResult) -> None:
     for _ in range(4):
         found = job.check(lambda pods, _: result if pods == {1} else FAST)
     assert "has not helped" in found.message
+    assert result is WRONG or found.reason == "SlowNodeKept"
     assert job.is_started() if result is SLOW else job.status.state == "Failed"
 
 

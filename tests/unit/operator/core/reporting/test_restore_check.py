@@ -38,7 +38,7 @@ OTHER = "sha256:" + "b" * 64
         (replace(SAME, step=5, digest=OTHER), False, "CommittedMissing"),
         (replace(SAME, step=5, digest=OTHER, skipped=("step 10: torn",)), False, "SkippedCorrupt"),
         (Restore(step=0, source="none"), False, "CommittedMissing"),
-        (Restore(step=0, source="none", skipped=("step 10: torn",)), False, "SkippedCorrupt"),
+        (Restore(step=0, source="none", skipped=("step 10: torn",)), False, "NothingVerified"),
         (Restore(step=12, source="memory"), True, "FromMemory"),
         (Restore(step=11, source="memory"), True, "FromMemory"),
         (Restore(step=9, source="memory"), True, "FromMemory"),
@@ -121,7 +121,7 @@ def test_start_without_intact_checkpoint_is_reported_until_next_restore() -> Non
     decision = run_plan(
         job, make_pod(0, make_report(2, step=1, restore=Restore(step=0, source="none", skipped=("step 10: torn",))))
     )
-    assert warning(decision, WarningType.RESTORE).reason == "SkippedCorrupt"
+    assert warning(decision, WarningType.RESTORE).reason == "NothingVerified"
     job = replace(job, status=replace(decision.status, incarnation=3))
     decision = run_plan(job, make_pod(0, make_report(3, step=21, restore=Restore(step=20, source="memory"))))
     assert not decision.status.warnings
