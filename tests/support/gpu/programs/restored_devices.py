@@ -13,7 +13,8 @@ from disttrain_runtime.distributed.group import SoloGroup
 from disttrain_runtime.recovery.snapshots.state_file import StateFile
 from disttrain_runtime.recovery.state.rank_state import capture_rng, join_parts, preserve_rng, restore_rng, split_parts
 from disttrain_runtime.recovery.tracking.contents import read_contents
-from disttrain_runtime.recovery.tracking.encoding import Decoder, Encoder
+from disttrain_runtime.recovery.tracking.decoding import Decoder
+from disttrain_runtime.recovery.tracking.encoding import Encoder
 from disttrain_runtime.recovery.tracking.graph import ObjectGraph
 from disttrain_runtime.recovery.tracking.optimizers import OptimizerState
 from disttrain_runtime.recovery.tracking.tracker import StateRoots

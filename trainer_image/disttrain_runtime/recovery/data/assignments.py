@@ -39,7 +39,8 @@ from disttrain_runtime.recovery.state.rank_state import from_bytes, join_parts, 
 from disttrain_runtime.recovery.tracking import tables
 from disttrain_runtime.recovery.tracking.contents import read_contents
 from disttrain_runtime.recovery.tracking.credentials import encrypt_text
-from disttrain_runtime.recovery.tracking.encoding import Decoder, Encoded, Encoder
+from disttrain_runtime.recovery.tracking.decoding import Decoder
+from disttrain_runtime.recovery.tracking.encoding import Encoded, Encoder
 from disttrain_runtime.recovery.tracking.graph import ObjectGraph
 from disttrain_runtime.recovery.tracking.kinds import Kind, classify_type, copy_items, list_values, replace_items
 from disttrain_runtime.recovery.tracking.outputs import fill_placeholders

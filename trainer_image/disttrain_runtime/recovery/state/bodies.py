@@ -19,7 +19,8 @@ from disttrain_runtime.recovery.state.reading import find_native_base, find_summ
 from disttrain_runtime.recovery.tracking import tables
 from disttrain_runtime.recovery.tracking.classes import has_native_state, has_pickle_state
 from disttrain_runtime.recovery.tracking.contents import read_contents
-from disttrain_runtime.recovery.tracking.encoding import Decoder, Encoded, Encoder
+from disttrain_runtime.recovery.tracking.decoding import Decoder
+from disttrain_runtime.recovery.tracking.encoding import Encoded, Encoder
 from disttrain_runtime.recovery.tracking.graph import ObjectGraph
 
 _NUMBERS_FORMAT = re.compile(r"(:[^:]*:|[-@=<>!?T{}(),\dbBhHiIlLqQefdx])*")

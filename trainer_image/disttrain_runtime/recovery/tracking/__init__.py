@@ -12,7 +12,7 @@ the weights, a teacher, a queue of negatives, a counter. Read the modules in thi
 - `positions`: the position of a file or of a simple iterator.
 - `holders`: the contents of a byte array, a queue, or a file or a database in memory.
 - `outputs`: log files and the like inside an entry. `script_code` tells what depends on them.
-- `encoding`: an entry as JSON and tensors, without pickle.
+- `encoding` and `decoding`: an entry as JSON and tensors, without pickle. `exact_encoding` is for optimizers.
 - `tables`: the same for a Hugging Face dataset or a pandas frame that training has created.
 - `functions`: the parts of a function that training has created.
 - `credentials`: keeps tokens and passwords out of that JSON.

@@ -10,6 +10,7 @@ from __future__ import annotations
 import functools
 import gc
 import re
+import sys
 import threading
 import types
 from collections.abc import Callable, Mapping
@@ -35,6 +36,16 @@ def cache_by_class(function: Callable[[type], T]) -> Callable[[type], T]:
 def get_package(cls: type) -> str:
     """Return the top-level package that defines a class."""
     return str(cls.__module__).partition(".")[0]
+
+
+def name_class(cls: type) -> str:
+    """Return the name by which an encoding refers to a class."""
+    return f"{cls.__module__}:{cls.__qualname__}"
+
+
+def is_image(cls: type) -> bool:
+    """Return whether a class is Pillow's. The `__setstate__` of just any Python class could run what the data says."""
+    return get_package(cls) == "PIL" and issubclass(cls, getattr(sys.modules.get("PIL.Image"), "Image", ()))
 
 
 @cache_by_class

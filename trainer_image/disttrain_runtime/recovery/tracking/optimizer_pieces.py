@@ -20,15 +20,8 @@ from torch.optim import Optimizer
 from disttrain_runtime.recovery.tracking import kinds
 from disttrain_runtime.recovery.tracking.classes import read_attributes
 from disttrain_runtime.recovery.tracking.contents import read_contents, write_contents
-from disttrain_runtime.recovery.tracking.encoding import (
-    Addresses,
-    Encoded,
-    EncodingError,
-    ExactDecoder,
-    ExactEncoder,
-    is_managed,
-    is_plain_object,
-)
+from disttrain_runtime.recovery.tracking.encoding import Encoded, EncodingError, is_plain_object
+from disttrain_runtime.recovery.tracking.exact_encoding import Addresses, ExactDecoder, ExactEncoder, is_managed
 from disttrain_runtime.recovery.tracking.graph import MISSING, ObjectGraph
 from disttrain_runtime.recovery.tracking.kinds import SCALAR_TYPES, Kind, classify_type
 from disttrain_runtime.recovery.tracking.tracker import StateRoots

@@ -17,7 +17,8 @@ import torch
 from torch import Tensor
 
 from disttrain_runtime.recovery.state.dtensors import list_local_tensors
-from disttrain_runtime.recovery.tracking.encoding import MIN_ADDRESS, Encoded, view_storage
+from disttrain_runtime.recovery.tracking.encoding import Encoded
+from disttrain_runtime.recovery.tracking.exact_encoding import MIN_ADDRESS, view_storage
 from disttrain_runtime.recovery.tracking.graph import ObjectGraph
 from disttrain_runtime.recovery.tracking.kinds import SCALAR_TYPES, Kind
 from disttrain_runtime.recovery.tracking.watchers import list_addresses

@@ -25,13 +25,8 @@ from disttrain_runtime.errors import RecoveryError
 from disttrain_runtime.recovery.snapshots.state_file import StateFile
 from disttrain_runtime.recovery.state.dtensors import get_local_tensor
 from disttrain_runtime.recovery.tracking.classes import read_attributes
-from disttrain_runtime.recovery.tracking.encoding import (
-    Encoded,
-    EncodingError,
-    ExactDecoder,
-    ExactEncoder,
-    is_plain_object,
-)
+from disttrain_runtime.recovery.tracking.encoding import Encoded, EncodingError, is_plain_object
+from disttrain_runtime.recovery.tracking.exact_encoding import ExactDecoder, ExactEncoder
 from disttrain_runtime.recovery.tracking.kinds import SCALAR_TYPES
 from disttrain_runtime.recovery.tracking.optimizer_pieces import (
     ATTRIBUTE,

@@ -29,7 +29,8 @@ from disttrain_runtime.recovery.tracking import holders, kinds, outputs, plain, 
 from disttrain_runtime.recovery.tracking.adapters import ExternalParameters, Modes
 from disttrain_runtime.recovery.tracking.clocks import ClockChange, describe_clock
 from disttrain_runtime.recovery.tracking.contents import read_contents
-from disttrain_runtime.recovery.tracking.encoding import Decoder, Encoded, Encoder
+from disttrain_runtime.recovery.tracking.decoding import Decoder
+from disttrain_runtime.recovery.tracking.encoding import Encoded, Encoder
 from disttrain_runtime.recovery.tracking.functions import Closures, MissingFunctionError
 from disttrain_runtime.recovery.tracking.graph import is_inside
 from disttrain_runtime.recovery.tracking.kinds import Kind, classify
