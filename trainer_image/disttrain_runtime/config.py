@@ -80,6 +80,10 @@ class JobIdentity:
         """Identifies the job and its revision, within which the code stays the same. See `run_record.is_update`."""
         return f"{self.job_uid}{REVISION_SEPARATOR}{self.revision}" if self.revision else self.job_uid
 
+    def describe_run(self, run: RunConfig) -> RunRecord:
+        """Return `record`, or without one the record of these settings."""
+        return self.record or build_record(self.job_uid, run, {})
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class WorkerConfig:

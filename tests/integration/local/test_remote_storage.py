@@ -22,9 +22,9 @@ pytestmark = pytest.mark.torch
 TASK = """
 import os, time, torch
 from disttrain_runtime import Task
-from disttrain_runtime.checkpoint import store
+from disttrain_runtime.checkpoint.remote import access
 
-store.OUTAGE_WAIT_SECONDS = float(os.environ.get("WAIT_SECONDS", store.OUTAGE_WAIT_SECONDS))
+access.OUTAGE_WAIT_SECONDS = float(os.environ.get("WAIT_SECONDS", access.OUTAGE_WAIT_SECONDS))
 
 def on_step(event):
     if event.step == 1:

@@ -88,12 +88,12 @@ class Pod:
 
     def finish(self) -> None:
         """Wait for the uploads as the last rank and then the agent do."""
-        self.store.wait_for_uploads()
+        self.store.remote.wait_for_uploads()
         self.files.close(is_result=True)
         self._wait_for_files(lambda: self.files.is_closed)
 
     def close(self) -> None:
-        self.store.stop_uploads()
+        self.store.remote.stop_uploads()
         if self.files is not None:
             self.files.is_closed = True
 

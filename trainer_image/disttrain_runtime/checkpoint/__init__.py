@@ -17,7 +17,7 @@ incarnations from committing. A job's directory on the volume looks like this:
 
 Start reading at `manager`, which restores and schedules saves. Its `committer` commits them (`drafts`, `commit`) in the
 thread of its `writer`, and `saved_steps` knows which of them must stay. It uses `store` to claim the directory, to find
-the newest usable checkpoint (`search`) and to copy commits to object storage (`remote`). It has a subclass for each
-format: `framework` for the files that a script's framework writes, and `task` for the runtime's own. Files that are
-equal in several checkpoints are stored once (`sharing`).
+the newest usable checkpoint (`search`, `rejections`) and to copy commits to object storage (`remote`). It has a
+subclass for each format: `framework` for the files that a script's framework writes, and `task` for the runtime's own.
+Files that are equal in several checkpoints are stored once (`sharing`).
 """

@@ -135,7 +135,7 @@ class Committer:
     def upload_files(self, draft: Path, step: int, files: Sequence[FileEntry]) -> FileUpload:
         """Return the upload of a rank's large files, in a job without a volume."""
         self._slow_seconds = math.inf  # The background thread is idle, and the upload has its own time limits.
-        return self._store.upload_files(draft, step, files)
+        return self._store.remote.upload_files(draft, step, files)
 
     def create_draft(self, step: int, *, is_lazy: bool = False) -> Path | None:
         """Return an empty directory on the volume for the checkpoint of `step`, into which any rank may write.
@@ -255,7 +255,7 @@ class Committer:
         if self._steps.has_new_spike and self.committed_step is not None:  # The record must outlive this pod.
             self._steps.has_new_spike = False
             self._store.upload(self.committed_step, self._call.open_call().call, is_new=True)
-        self._store.poll_uploads()
+        self._store.remote.poll_uploads()
         if self._steps.drafts and (waited := self._clock() - self._writer.progressed_at) > self._slow_seconds:
             if self._writer.poll_progress():
                 return

@@ -19,9 +19,7 @@ from disttrain_contract import paths
 from disttrain_contract.messages import Restore
 from disttrain_contract.rollback import Rollback
 from disttrain_runtime.checkpoint import stored_snapshots
-from disttrain_runtime.checkpoint.commit import (
-    convert_os_errors,
-)
+from disttrain_runtime.checkpoint.commit import convert_os_errors
 from disttrain_runtime.checkpoint.committer import Committer
 from disttrain_runtime.checkpoint.fence import Fence
 from disttrain_runtime.checkpoint.manifest import Manifest
@@ -159,7 +157,7 @@ class CheckpointManager(ABC):
             FencedError: A newer incarnation has claimed the volume.
         """
         self.committer.wait()
-        self._store.rollback = rollback
+        self._store.rejections.rollback = rollback
         if self.is_enabled:
             with convert_os_errors(self._store.volume):
                 fence = self._store.claim()
@@ -177,7 +175,7 @@ class CheckpointManager(ABC):
         self.committer.committed_step = start.step if start.is_verified else None
         self._store.last_save = StepTime(start.step, self._clock())
         start, message = self._prefer_stored_snapshot(start, message, snapshot_owner, num_shards)
-        if (rollback := self._store.rollback) is not None:
+        if (rollback := self._store.rejections.rollback) is not None:
             own_step = max(own_step, loaded_step)
             start, message = self._apply_rollback(rollback, start, message, named, read_step, own_step)
             if start.refused is not None:
@@ -264,8 +262,8 @@ class CheckpointManager(ABC):
         """Act after a commit and its retention, in the background thread."""
 
     def reject(self, digest: str, reason: str) -> None:
-        """Make this job skip the checkpoint with this digest. See `CheckpointStore.reject`. Any rank."""
-        self._store.reject(digest, reason)
+        """Make this job skip the checkpoint with this digest. See `Rejections.reject`. Any rank."""
+        self._store.rejections.reject(digest, reason)
 
     def expect_bytes(self, size: int) -> None:
         """Set the estimated size of a checkpoint, for the advice about a volume that is too small for the first one."""
@@ -273,7 +271,7 @@ class CheckpointManager(ABC):
 
     def confirm_start(self) -> None:
         """Record that the restored state has led to a new step."""
-        self._store.confirm_snapshot()
+        self._store.rejections.confirm_snapshot()
 
     def set_aside_skipped_steps(self) -> None:
         """Move the states that a rollback has skipped out of the way, once the state that it took has passed its tests.
@@ -340,12 +338,12 @@ class CheckpointManager(ABC):
         return self._store.is_due(step, self._clock()) and not is_volume_hanging()
 
     def finish(self, *, is_result: bool = True) -> bool:
-        """Wait as `wait` does, and also for the copy to remote storage. See `CheckpointStore.wait_for_uploads`."""
+        """Wait as `wait` does, and also for the copy to remote storage. See `RemoteAccess.wait_for_uploads`."""
         is_saved = self.committer.wait()
         if self._store.tuner.update(self._clock(), is_training=False):
             run_or_defer(self._store.tuner.write)
         # After a failed save the result is only in memory, and an error would keep the script from saving it.
-        self._store.wait_for_uploads(is_result=is_result and is_saved)
+        self._store.remote.wait_for_uploads(is_result=is_result and is_saved)
         return is_saved
 
     # The identity of the call

@@ -99,7 +99,7 @@ class FrameworkCheckpoints(CheckpointManager):
         self._script_limit = script_limit
         self._exhausted_step = -1
         self.committer.wait()
-        self._store.stop_uploads()
+        self._store.remote.stop_uploads()
         self._store.protect_script_saves(self.writer.make_room_after_commits)
         identity = replace(identity, output_dir=restore_job_path(identity.output_dir, os.environ))
         arguments = [restore_job_path(word, os.environ) for word in sys.argv]
