@@ -165,7 +165,7 @@ def _move_operators_to_first_node(env: dict[str, str]) -> str:
     """Move the operator pods to the first node and return the other. Partitioning the operator is out of scope."""
     names = _nodes(env)
     if len(names) != 2:
-        raise SystemExit(f"The cluster needs 2 nodes but has {len(names)}. Run `make install NODES=2`.")
+        raise SystemExit(f"The cluster needs 2 nodes but has {len(names)}. Run `make cluster-down`, and then repeat.")
     run(["kubectl", "cordon", names[1]], env, quiet=True)
     run(["kubectl", "--namespace", OPERATOR_NAMESPACE, "rollout", "restart", "deployment/disttrain"], env, quiet=True)
     run(

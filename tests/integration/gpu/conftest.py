@@ -21,7 +21,7 @@ def pytest_configure() -> None:
     if USES_REAL_GPUS and not count_gpus():
         raise pytest.UsageError(
             "no tests ran: they need an NVIDIA GPU, and this machine has none. "
-            "Check nvidia-smi and CUDA_VISIBLE_DEVICES, or use the simulated GPU with make test-integration."
+            "Check nvidia-smi and CUDA_VISIBLE_DEVICES, or use the simulated GPU with make test-all PARTS=gpu."
         )
 
 
