@@ -23,6 +23,7 @@ from typing import TYPE_CHECKING, Any
 
 import yaml
 
+from benchmarks.targets import read_version
 from disttrain_contract.strategy import StrategyConfig
 from disttrain_operator.parsing.observe_spec import parse_strategy
 
@@ -97,6 +98,7 @@ def measure(name: str) -> dict[str, Any]:
     last = lines[-2]
     sent = (last["bytes"] - first["bytes"]) / (last["step"] - first["step"])
     return {
+        "version": read_version(),
         "workers": spec["workers"],
         "parameters": parameters,
         "bytesPerStep": round(sent),
@@ -152,7 +154,8 @@ def plot(name: str, result: dict[str, Any]) -> None:
     right.set(ylabel="accuracy on evaluation data", ylim=(0, 1))
     handles = [*axis.get_lines(), *right.get_lines()]
     figure.legend(handles, [str(h.get_label()) for h in handles], loc="outside lower center", ncols=3, frameon=False)
-    axis.set_title(f"{name}: {result['workers']} workers, {result['machine']}", fontsize=9)
+    title = f"{name} on version {result['version']}: {result['workers']} workers, {result['machine']}"
+    axis.set_title(title, fontsize=9)
     figure.savefig(OUTPUT / f"{name}.png", dpi=110)
     pyplot.close(figure)
 
