@@ -1,6 +1,6 @@
 """The agent's state machine. It is pure: it uses no clock, process or socket.
 
-`App` passes every event to `transition` and performs the actions that it returns. Assignments are level-triggered: one
+`MachineRunner` passes every event to `transition`, and `App` performs its actions. Assignments are level-triggered: one
 that is stale, repeated or meant for another job changes nothing, and no incarnation is started twice.
 
 In an orderly stop, the ranks get SIGTERM and the grace period. After a failure, ranks that take snapshots are killed at
@@ -111,6 +111,16 @@ class AgentSnapshot:
     def reported_state(self) -> AgentState:
         """The state to report to the operator, which stays RUNNING while a failure is delayed."""
         return self.state if self.report_failure_at is None else AgentState.RUNNING
+
+    @property
+    def is_stopping(self) -> bool:
+        """Whether the ranks are being stopped, or the agent has decided to exit."""
+        return self.exit_code is not None or self.stop_reason is not None
+
+    @property
+    def is_running(self) -> bool:
+        """Whether the ranks of the current incarnation are started, and have neither failed nor been stopped."""
+        return self.state is AgentState.RUNNING and not self.is_stopping
 
     @property
     def is_standby(self) -> bool:
