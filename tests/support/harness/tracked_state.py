@@ -6,7 +6,7 @@ from unittest.mock import Mock
 import torch
 
 from disttrain_runtime.recovery.tracking.carried import CarriedState, Export
-from disttrain_runtime.recovery.tracking.tracker import StateRoots
+from disttrain_runtime.recovery.tracking.roots import StateRoots
 
 
 class Owner:

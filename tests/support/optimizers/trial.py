@@ -15,7 +15,7 @@ from torch import nn
 
 from disttrain_runtime.recovery.snapshots.state_file import StateFile
 from disttrain_runtime.recovery.tracking.optimizers import OptimizerState
-from disttrain_runtime.recovery.tracking.tracker import StateRoots
+from disttrain_runtime.recovery.tracking.roots import StateRoots
 from disttrain_runtime.serialization.digests import digest_state
 from disttrain_runtime.serialization.packed import PackedState
 

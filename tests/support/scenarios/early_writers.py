@@ -35,7 +35,7 @@ from disttrain_runtime.recovery.state.rank_state import export_weights
 from disttrain_runtime.recovery.sync import points as sync
 from disttrain_runtime.recovery.sync.actions import SyncActions
 from disttrain_runtime.recovery.tracking.records import CheckedState
-from disttrain_runtime.recovery.tracking.tracker import StateRoots
+from disttrain_runtime.recovery.tracking.roots import StateRoots
 from disttrain_runtime.serialization.digests import digest_state
 from disttrain_runtime.system.syscalls import memfd_create
 from support.scenarios.snapshot_faults import Unused

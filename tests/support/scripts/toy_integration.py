@@ -11,7 +11,7 @@ from disttrain_runtime.recovery.restore import script_group
 from disttrain_runtime.recovery.saving.save import read_state_file, write_state_file
 from disttrain_runtime.recovery.session import TrainingSession, connect_for_training
 from disttrain_runtime.recovery.state.rank_state import capture_rng, from_bytes, restore_rng, to_bytes
-from disttrain_runtime.recovery.tracking.tracker import StateRoots
+from disttrain_runtime.recovery.tracking.roots import StateRoots
 
 
 class ToyTrainer:

@@ -18,7 +18,7 @@ from disttrain_runtime.errors import RecoveryError, StateMismatchError
 from disttrain_runtime.recovery.saving.save import write_directly
 from disttrain_runtime.recovery.snapshots.state_file import StateFile
 from disttrain_runtime.recovery.tracking.records import CheckedState
-from disttrain_runtime.recovery.tracking.tracker import StateRoots
+from disttrain_runtime.recovery.tracking.roots import StateRoots
 from disttrain_runtime.serialization.digests import digest_state
 from disttrain_runtime.serialization.packed import PackedState
 from disttrain_runtime.training_calls.deepspeed.state import ZeroState

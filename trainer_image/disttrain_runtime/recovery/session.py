@@ -82,7 +82,7 @@ from disttrain_runtime.recovery.sync.actions import SyncActions
 from disttrain_runtime.recovery.sync.lockstep import Lockstep, RanksSeparatedError
 from disttrain_runtime.recovery.sync.points import SyncPoints
 from disttrain_runtime.recovery.tracking.records import CheckedState
-from disttrain_runtime.recovery.tracking.tracker import StateRoots
+from disttrain_runtime.recovery.tracking.roots import StateRoots
 from disttrain_runtime.serialization.digests import compute_joint_checksum
 from disttrain_runtime.system.patching import Feature, override_value
 from disttrain_runtime.torch_compat.ddp import skip_equal_broadcast

@@ -17,7 +17,7 @@ from disttrain_runtime.rank.checks import RecoveryChecks
 from disttrain_runtime.recovery.saving.save import write_directly
 from disttrain_runtime.recovery.state.dtensors import clone_state
 from disttrain_runtime.recovery.tracking.records import CheckedState
-from disttrain_runtime.recovery.tracking.tracker import StateRoots
+from disttrain_runtime.recovery.tracking.roots import StateRoots
 from support.harness.gloo_group import run_on_ranks
 from support.packing import pack_checked
 

@@ -12,7 +12,7 @@ from disttrain_runtime.recovery.data.digests import BatchDigests
 from disttrain_runtime.recovery.snapshots.state_file import StateFile
 from disttrain_runtime.recovery.state.rank_state import to_bytes
 from disttrain_runtime.recovery.tracking.optimizers import OptimizerState
-from disttrain_runtime.recovery.tracking.tracker import StateRoots
+from disttrain_runtime.recovery.tracking.roots import StateRoots
 from disttrain_runtime.serialization.digests import (
     RunningChecksum,
     compute_checksum_as_on,

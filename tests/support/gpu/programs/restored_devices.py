@@ -17,7 +17,7 @@ from disttrain_runtime.recovery.tracking.decoding import Decoder
 from disttrain_runtime.recovery.tracking.encoding import Encoder
 from disttrain_runtime.recovery.tracking.graph import ObjectGraph
 from disttrain_runtime.recovery.tracking.optimizers import OptimizerState
-from disttrain_runtime.recovery.tracking.tracker import StateRoots
+from disttrain_runtime.recovery.tracking.roots import StateRoots
 from disttrain_runtime.serialization.packed import PackedState
 from disttrain_runtime.serialization.places import set_own_device
 from disttrain_runtime.serialization.structure import restore_layouts

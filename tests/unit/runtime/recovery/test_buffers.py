@@ -14,7 +14,7 @@ from torch import nn
 from disttrain_runtime.errors import RecoveryError, StateMismatchError
 from disttrain_runtime.recovery.state.rank_state import export_shard, export_weights, load_shard, load_weights
 from disttrain_runtime.recovery.tracking.records import CheckedState, add_checksums
-from disttrain_runtime.recovery.tracking.tracker import StateRoots
+from disttrain_runtime.recovery.tracking.roots import StateRoots
 from disttrain_runtime.task.strategies.train_state import TrainState
 from disttrain_runtime.training_calls.loop_common.client import LoopClient
 

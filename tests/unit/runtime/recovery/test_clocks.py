@@ -9,7 +9,8 @@ import pytest
 import torch
 
 from disttrain_runtime.recovery.tracking.clocks import ClockChange
-from disttrain_runtime.recovery.tracking.tracker import StateRoots, StateTracker
+from disttrain_runtime.recovery.tracking.roots import StateRoots
+from disttrain_runtime.recovery.tracking.tracker import StateTracker
 
 pytestmark = pytest.mark.torch
 

@@ -14,7 +14,7 @@ from disttrain_runtime.distributed.group import SoloGroup
 from disttrain_runtime.rank.checks import RecoveryChecks
 from disttrain_runtime.recovery.tracking.carried import CarriedState
 from disttrain_runtime.recovery.tracking.library_generators import find_generators
-from disttrain_runtime.recovery.tracking.tracker import StateRoots
+from disttrain_runtime.recovery.tracking.roots import StateRoots
 
 pytestmark = pytest.mark.torch
 CPU = torch.device("cpu")

@@ -19,7 +19,8 @@ import torch
 from scipy.spatial import cKDTree
 from torch import nn
 
-from disttrain_runtime.recovery.tracking.tracker import StateRoots, StateTracker
+from disttrain_runtime.recovery.tracking.roots import StateRoots
+from disttrain_runtime.recovery.tracking.tracker import StateTracker
 from disttrain_runtime.torch_compat.optimizers import record_step
 
 pytestmark = pytest.mark.torch

@@ -14,7 +14,8 @@ import torch
 from disttrain_runtime.recovery.state.rank_state import USED_IMPORTS, capture_rng, restore_rng
 from disttrain_runtime.recovery.tracking import import_seeds
 from disttrain_runtime.recovery.tracking.encoding import Encoded
-from disttrain_runtime.recovery.tracking.tracker import StateRoots, StateTracker
+from disttrain_runtime.recovery.tracking.roots import StateRoots
+from disttrain_runtime.recovery.tracking.tracker import StateTracker
 from disttrain_runtime.training_calls.loop_common.roots import search_objects
 
 pytestmark = pytest.mark.torch

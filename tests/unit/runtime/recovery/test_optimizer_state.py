@@ -18,7 +18,7 @@ from torch.optim import SGD, AdamW, Optimizer
 
 from disttrain_runtime.errors import RecoveryError
 from disttrain_runtime.recovery.tracking.optimizers import OptimizerState
-from disttrain_runtime.recovery.tracking.tracker import StateRoots
+from disttrain_runtime.recovery.tracking.roots import StateRoots
 from support.optimizers.catalog import LIBRARIES
 from support.optimizers.trial import DTYPES, EXACT, REPORTED, Outcome, Run, run_trial, send_through_buffer
 

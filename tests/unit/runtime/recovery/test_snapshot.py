@@ -30,7 +30,7 @@ from disttrain_runtime.rank.checks import RecoveryChecks
 from disttrain_runtime.recovery.saving.save import write_directly
 from disttrain_runtime.recovery.tracking import adapters, kinds
 from disttrain_runtime.recovery.tracking.records import MIN_FROZEN_BYTES, CheckedState
-from disttrain_runtime.recovery.tracking.tracker import StateRoots
+from disttrain_runtime.recovery.tracking.roots import StateRoots
 from support.packing import pack_checked
 
 pytestmark = [pytest.mark.torch, pytest.mark.usefixtures("without_library_search")]

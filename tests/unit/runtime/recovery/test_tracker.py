@@ -11,7 +11,8 @@ from torch import nn
 
 from disttrain_runtime.recovery.data.passes import find_generators
 from disttrain_runtime.recovery.tracking import adapters
-from disttrain_runtime.recovery.tracking.tracker import StateRoots, StateTracker
+from disttrain_runtime.recovery.tracking.roots import StateRoots
+from disttrain_runtime.recovery.tracking.tracker import StateTracker
 
 pytestmark = pytest.mark.torch
 

@@ -16,7 +16,7 @@ from typing_extensions import override
 from disttrain_runtime.integrations.lightning.support import is_model_parallel
 from disttrain_runtime.recovery.tracking.graph import Scope, list_assigned_attributes
 from disttrain_runtime.recovery.tracking.kinds import Adapter
-from disttrain_runtime.recovery.tracking.tracker import StateRoots, build_graph
+from disttrain_runtime.recovery.tracking.roots import StateRoots, build_graph
 from disttrain_runtime.torch_compat.fsdp import is_fully_sharded
 
 _MODEL = "model"

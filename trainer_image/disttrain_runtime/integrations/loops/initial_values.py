@@ -30,7 +30,7 @@ from typing_extensions import override
 
 from disttrain_runtime.recovery.tracking.graph import MISSING, Scope
 from disttrain_runtime.recovery.tracking.kinds import Kind, classify, replace_items
-from disttrain_runtime.recovery.tracking.tracker import build_graph
+from disttrain_runtime.recovery.tracking.roots import build_graph
 from disttrain_runtime.system.hashing import TextHasher, hash_description, hash_with_secret
 from disttrain_runtime.training_calls.frames import convert_to_scalar, read_frame, write_frame
 from disttrain_runtime.training_calls.loop_common.roots import LoopObjects

@@ -14,7 +14,7 @@ from disttrain_runtime.recovery.session import TrainingSession
 from disttrain_runtime.recovery.state import dtensors
 from disttrain_runtime.recovery.state.buffers import fit_buffers, list_buffers
 from disttrain_runtime.recovery.state.rank_state import export_shard, export_weights, load_shard, load_weights
-from disttrain_runtime.recovery.tracking.tracker import StateRoots
+from disttrain_runtime.recovery.tracking.roots import StateRoots
 from disttrain_runtime.torch_compat.fsdp import list_sharded_parameters
 from disttrain_runtime.torch_compat.model_plan import list_model_members
 from disttrain_runtime.training_calls.deepspeed.state import ZeroState

@@ -11,7 +11,7 @@ from typing_extensions import override
 from disttrain_runtime.integrations.transformers.live_state import is_sharded_at_load
 from disttrain_runtime.recovery.data.passes import OtherLoaders
 from disttrain_runtime.recovery.tracking.graph import list_assigned_attributes
-from disttrain_runtime.recovery.tracking.tracker import StateRoots
+from disttrain_runtime.recovery.tracking.roots import StateRoots
 from disttrain_runtime.torch_compat.fsdp import is_fully_sharded
 
 _BASE_ATTRIBUTES = frozenset(list_assigned_attributes(Trainer) - {"compute_loss_func", "compute_metrics"})

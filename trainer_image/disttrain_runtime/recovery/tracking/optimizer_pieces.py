@@ -24,7 +24,7 @@ from disttrain_runtime.recovery.tracking.encoding import Encoded, EncodingError,
 from disttrain_runtime.recovery.tracking.exact_encoding import Addresses, ExactDecoder, ExactEncoder, is_managed
 from disttrain_runtime.recovery.tracking.graph import MISSING, ObjectGraph
 from disttrain_runtime.recovery.tracking.kinds import SCALAR_TYPES, Kind, classify_type
-from disttrain_runtime.recovery.tracking.tracker import StateRoots
+from disttrain_runtime.recovery.tracking.roots import StateRoots
 from disttrain_runtime.recovery.tracking.watchers import have_same_items, list_parts
 from disttrain_runtime.serialization.digests import compress_part, start_checksums
 from disttrain_runtime.serialization.parts import list_dense_parts, list_parts_of_each

@@ -45,7 +45,7 @@ from disttrain_runtime.recovery.tracking.optimizer_pieces import (
     unwrap_optimizer,
 )
 from disttrain_runtime.recovery.tracking.optimizer_plan import OptimizerPlan, read_state_values
-from disttrain_runtime.recovery.tracking.tracker import StateRoots
+from disttrain_runtime.recovery.tracking.roots import StateRoots
 from disttrain_runtime.recovery.tracking.watchers import have_same_items
 from disttrain_runtime.serialization.digests import iterate_leaves, summarize_names
 from disttrain_runtime.serialization.packed import PackedState

@@ -13,7 +13,7 @@ from dataclasses import replace
 from torch.optim import Optimizer
 
 from disttrain_runtime.recovery.tracking.graph import is_script_function
-from disttrain_runtime.recovery.tracking.tracker import StateRoots
+from disttrain_runtime.recovery.tracking.roots import StateRoots
 from disttrain_runtime.task.strategies.combined_optimizer import list_optimizers
 from disttrain_runtime.task.strategies.parallel.shard import persistent_buffers
 from disttrain_runtime.task.strategies.strategy import Strategy

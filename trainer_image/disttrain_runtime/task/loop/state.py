@@ -26,7 +26,7 @@ from disttrain_runtime.recovery.client import Capture, SaveReason, SaveRequest, 
 from disttrain_runtime.recovery.saving.save import CheckpointSaver
 from disttrain_runtime.recovery.state.buffers import list_buffers
 from disttrain_runtime.recovery.tracking.records import read_record
-from disttrain_runtime.recovery.tracking.tracker import StateRoots
+from disttrain_runtime.recovery.tracking.roots import StateRoots
 from disttrain_runtime.serialization.digests import digest_each, iterate_leaves
 from disttrain_runtime.task.checkpoint.checkpoints import TaskCheckpoints
 from disttrain_runtime.task.checkpoint.files import TaskFiles, make_static_files

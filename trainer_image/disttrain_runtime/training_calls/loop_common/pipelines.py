@@ -22,7 +22,7 @@ import torch
 
 from disttrain_runtime.recovery.state.rank_state import capture_rng, restore_rng
 from disttrain_runtime.recovery.tracking.carried import CarriedState
-from disttrain_runtime.recovery.tracking.tracker import StateRoots
+from disttrain_runtime.recovery.tracking.roots import StateRoots
 from disttrain_runtime.torch_compat import pipelining
 from disttrain_runtime.training_calls.loop_common.roots import unwrap_stage
 

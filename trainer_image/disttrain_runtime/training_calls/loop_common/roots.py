@@ -45,8 +45,8 @@ from disttrain_runtime.recovery.tracking.kinds import (
     is_script_module,
     list_methods,
 )
+from disttrain_runtime.recovery.tracking.roots import StateRoots
 from disttrain_runtime.recovery.tracking.storage import is_ordinary
-from disttrain_runtime.recovery.tracking.tracker import StateRoots
 from disttrain_runtime.system.lookups import reusable
 from disttrain_runtime.torch_compat import pipelining
 from disttrain_runtime.torch_compat.fsdp import list_sharded_parameters
