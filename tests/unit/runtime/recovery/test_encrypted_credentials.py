@@ -7,6 +7,7 @@ import json
 from collections import deque
 from types import SimpleNamespace
 from typing import NamedTuple
+from unittest.mock import Mock
 
 import numpy as np
 import pytest
@@ -14,7 +15,7 @@ import pytest
 from disttrain_contract import env
 from disttrain_runtime.rank.checks import Deviation
 from disttrain_runtime.recovery.state.rank_state import to_bytes
-from disttrain_runtime.recovery.tracking import encoding
+from disttrain_runtime.recovery.tracking import credentials, encoding
 from disttrain_runtime.recovery.tracking.credentials import decrypt_credentials, encrypt_credentials
 from support.harness.tracked_state import Process
 from support.tokens import HUGGING_FACE, make_text
@@ -31,6 +32,15 @@ def test_credential_in_a_long_list(secret: str, position: int) -> None:
     items.insert(position, secret)
     encrypted = json.dumps(encrypt_credentials(items))
     assert secret not in encrypted and json.loads(decrypt_credentials(encrypted, "items")) == items
+
+
+def test_search_of_a_long_list_is_repeated_only_where_it_has_changed(monkeypatch) -> None:
+    items = [None, *(f"caption number {number}" for number in range(5000))]
+    encrypt_credentials(items)
+    monkeypatch.setattr(credentials, "find_credential", find := Mock(wraps=credentials.find_credential))
+    assert encrypt_credentials([*items, "one more"])[:-1] == items and find.call_count == 1
+    items[2000] = HUGGING_FACE
+    assert all(HUGGING_FACE not in json.dumps(encrypt_credentials(items)) for _ in range(2))
 
 
 class Config(NamedTuple):

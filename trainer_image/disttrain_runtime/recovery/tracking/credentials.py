@@ -14,6 +14,8 @@ from contextlib import suppress
 from functools import cache, lru_cache
 from typing import Any
 
+import xxhash
+
 from disttrain_contract.credentials import find_credential
 from disttrain_runtime.system import cipher
 from disttrain_runtime.system.redaction import list_secrets
@@ -26,6 +28,9 @@ _MIN_UNNAMED_LENGTH = 10
 """Most strings are the short tags of the encoding, which this spares the search."""
 _MAX_SEARCHED_ITEMS = 256
 """The strings of a longer list are searched one by one only if they have a credential when they are joined."""
+_BLOCK_ITEMS, _MAX_BLOCKS = 1024, 65_536
+_harmless_blocks: set[int] = set()
+"""The digests of the parts of such lists in which a search has found nothing."""
 _HEADER_START = re.compile(r"\n(?:Bearer|Basic|[Tt]oken) ")
 """An authorization header counts only if it is a whole string, which the joined text hides."""
 _MAX_CACHED_LENGTH = 256
@@ -62,11 +67,24 @@ def encrypt_credentials(node: Any, name: str = "") -> Any:
             return _encrypt(node, "bytes ") if is_credential_in_bytes(bytes.fromhex(node[1]), name) else node
     if name:
         node = encrypt_items(node, name)
-    if len(node) > _MAX_SEARCHED_ITEMS and types == {str}:
-        joined = "\n".join(["", *node])
-        if not (_HEADER_START.search(joined) or find_credential(joined) or _has_own_secret(joined)):
+    if len(node) > _MAX_SEARCHED_ITEMS and not types & {list, dict}:
+        texts = node if types == {str} else [item for item in node if type(item) is str]
+        blocks = (texts[start : start + _BLOCK_ITEMS] for start in range(0, len(texts), _BLOCK_ITEMS))
+        if all(map(_is_harmless, blocks)):
             return node
     return [encrypt_credentials(item) if type(item) in (str, list, dict) else item for item in node]
+
+
+def _is_harmless(texts: list[str]) -> bool:
+    """Return whether none of some strings is a credential. Each snapshot asks this again about a column of text."""
+    joined = "\n".join(["", *texts])
+    if (digest := xxhash.xxh3_128_intdigest(joined.encode(errors="surrogatepass"))) not in _harmless_blocks:
+        if _HEADER_START.search(joined) or find_credential(joined):
+            return False
+        if len(_harmless_blocks) >= _MAX_BLOCKS:
+            _harmless_blocks.clear()
+        _harmless_blocks.add(digest)
+    return not _has_own_secret(joined)
 
 
 def encrypt_items(node: Any, name: str) -> Any:

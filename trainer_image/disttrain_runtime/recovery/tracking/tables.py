@@ -68,14 +68,26 @@ def is_frame(value: object) -> bool:
 
 
 def digest_frame(value: Any) -> str:
-    """Return a digest of all cells and labels, for this process only. An object in a cell counts by its address."""
+    """Return a digest of all cells and labels for this process. An object other than text counts by its address."""
     digest = xxhash.xxh3_64()
     columns = [column for _, column in value.items()] if value.ndim == 2 else [value]
     for part in (*value.axes, *columns):
-        is_array = isinstance(part.dtype, sys.modules["numpy"].dtype) and getattr(part, "nlevels", 1) == 1
-        cells = part if is_array else sys.modules["pandas"].util.hash_pandas_object(part, index=False)
-        digest.update(cells.to_numpy().tobytes())
+        digest.update(_read_cells(part))
     return digest.hexdigest()
+
+
+def _read_cells(part: Any) -> Any:
+    """Return a buffer that changes with a column or an axis. pandas's own hash takes a microsecond for each string."""
+    numpy, pandas = sys.modules["numpy"], sys.modules["pandas"]
+    storage = getattr(part.dtype, "storage", "")
+    if storage.startswith("pyarrow"):
+        return _serialize_arrow(part.array.__arrow_array__())
+    if getattr(part, "nlevels", 1) > 1 or not (storage or isinstance(part.dtype, numpy.dtype)):
+        return pandas.util.hash_pandas_object(part, index=False).to_numpy().tobytes()
+    cells = numpy.asarray(part)
+    if cells.dtype.kind == "O" and pandas.api.types.infer_dtype(cells) == "string":
+        return str(hash(tuple(cells.tolist()))).encode()  # Each string keeps its hash.
+    return cells.tobytes()
 
 
 class Sources:
@@ -240,11 +252,15 @@ def _locate(chunk: Any) -> object:
 
 
 def _write_arrow(chunks: list[Any], kind: Any) -> Tensor:
+    return from_bytes(_serialize_arrow(sys.modules["pyarrow"].chunked_array(chunks, kind)).to_pybytes())
+
+
+def _serialize_arrow(values: Any) -> Any:
     arrow = sys.modules["pyarrow"]
-    table, sink = arrow.table({"values": arrow.chunked_array(chunks, kind)}), arrow.BufferOutputStream()
+    table, sink = arrow.table({"values": values}), arrow.BufferOutputStream()
     with arrow.ipc.new_stream(sink, table.schema) as writer:
         writer.write_table(table)
-    return from_bytes(sink.getvalue().to_pybytes())
+    return sink.getvalue()
 
 
 def _describe_frame(value: Any) -> list[Any]:
