@@ -1,6 +1,7 @@
 """Compares the messages and the options that we know with those of the installed torch, NCCL and CUDA.
 
-This needs no GPU, and also runs on the oldest and the newest torch.
+This needs no GPU, and also runs on the oldest and the newest torch. The oldest one has the oldest Python, so this also
+tries the tracked state whose reading depends on the interpreter.
 """
 
 from __future__ import annotations
@@ -12,6 +13,7 @@ import signal
 import struct
 import subprocess
 import sys
+from configparser import ConfigParser
 from functools import cache
 from pathlib import Path
 
@@ -19,14 +21,18 @@ import pytest
 
 pytest.importorskip("torch")
 
+import numpy as np
 import torch
+from torch import distributions
 
 from disttrain_contract.launchers import parse_launcher
 from disttrain_runtime import errors
 from disttrain_runtime.agent.diagnosis import aborts, torchrun, tracebacks
 from disttrain_runtime.agent.diagnosis.classify import RankExit, classify_exit
 from disttrain_runtime.agent.ranks.rank_process import STDERR_TAIL_BYTES
+from disttrain_runtime.recovery.tracking import library_generators
 from disttrain_runtime.system import gpu_errors
+from tests.support.harness.tracked_state import Process
 
 pytestmark = pytest.mark.torch
 needs_cuda_build = pytest.mark.skipif(not torch.version.cuda, reason="this torch was built without CUDA")
@@ -219,3 +225,64 @@ def test_all_options_of_torchrun_are_known(module: str, monkeypatch: pytest.Monk
             if not call or not (call.own_option or "train.py" in call.program[: 1 + (action.dest == "module")]):
                 unknown.append(option)
     assert unknown == []
+
+
+def share_cell(owner):
+    def add():
+        nonlocal total
+        total += 1
+
+    total = 1
+    owner.value = [add, lambda: total]
+    add()
+
+
+def keep_cell_in_frame(owner):
+    def run():
+        for step in range(2):
+            owner.value = lambda: step  # noqa: B023
+            yield
+
+    next(frame := run())
+    return frame
+
+
+def add_hook(owner):
+    owner.handle = owner.value.register_forward_hook(lambda _, __, output, factor=3: output * factor)
+
+
+def squash(owner):
+    owner.value = distributions.TransformedDistribution(distributions.Normal(1.0, 2.0), distributions.TanhTransform())
+    owner.value.log_prob(torch.tensor(0.5))  # An older torch leaves a dead weak reference to the inverse.
+
+
+def create_holder_of_generator():
+    (holder := ConfigParser()).numbers = (number for number in range(9))
+    next(holder.numbers)
+    return holder
+
+
+TRACKED = {
+    "shared cell": (dict, share_cell, lambda value: value[0]() or value[1]()),
+    "hook": (torch.nn.Identity, add_hook, lambda value: value(1)),
+    "distribution": (dict, squash, lambda value: value.log_prob(torch.tensor(0.5))),
+    "function of Cython": (lambda: [np.random.rand], lambda owner: owner.value.append(1), len),
+    "cell of a frame": (dict, keep_cell_in_frame, None),
+    "generator": (create_holder_of_generator, lambda owner: next(owner.value.numbers), None),
+}
+"""How to create, change and observe a value. One that is not observed has no copy, and must be named."""
+
+
+@pytest.mark.parametrize("kind", TRACKED)
+def test_tracked_state_is_restored_or_named(kind, monkeypatch):
+    monkeypatch.setattr(library_generators, "find_generators", lambda ignored: [])
+    create, change, observe = TRACKED[kind]
+    old, new = Process(create), Process(create)
+    old.state.find_problems(1)
+    _held = change(old.owner)
+    named = old.state.find_problems(2)
+    if observe is None:
+        assert named and all("owner.value" in each for each in named)
+    else:
+        assert (named, new.load(old.save())) == ({}, {})
+        assert observe(new.owner.value) == observe(old.owner.value)

@@ -107,7 +107,11 @@ def _list_referents(value: object) -> list[Any]:
         return []
     table = get_table(value) or {}
     own = {id(get_table(value)), *map(id, table.values())}
-    return [each for each in gc.get_referents(value) if id(each) not in own or each is None]
+    holders = [value]
+    if sys.version_info < (3, 11) and type(value) is types.GeneratorType and (frame := value.gi_frame):
+        holders.append(frame)  # It has the variables, which later versions keep in the generator itself.
+        own |= {id(frame.f_globals), id(frame.f_builtins)}
+    return [each for each in gc.get_referents(*holders) if id(each) not in own or each is None]
 
 
 def read_body(value: Any) -> Any:

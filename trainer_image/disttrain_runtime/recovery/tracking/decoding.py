@@ -182,7 +182,8 @@ class Decoder:
         target, callback = self._decode(target), self._decode(callback)
         if not plain.is_weak_callback(callback):
             raise LookupError("the callback of a weak reference")
-        return weakref.ref(target, callback)
+        # A dead reference gets a target that is freed at once.
+        return weakref.ref(set()) if target is None else weakref.ref(target, callback)
 
     def _decode_label(self, label: str) -> Any:
         self.has_data |= plain.is_data(self._labeled[label])

@@ -229,7 +229,8 @@ class Encoder:
             return ["live", name]
         if tables.is_table(value):
             return self._encode_table(value)
-        if kind is Kind.RESOURCE and plain.can_copy(value, self._is_known, self._graph.tables):
+        is_dead_reference = type(value) is weakref.ref and value() is None
+        if is_dead_reference or (kind is Kind.RESOURCE and plain.can_copy(value, self._is_known, self._graph.tables)):
             if issubclass(type(value), enum.Enum):
                 return _encode_value(value)
             if type(value) is weakref.ref:

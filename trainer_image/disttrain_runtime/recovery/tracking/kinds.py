@@ -192,6 +192,13 @@ def is_native_object(value: object) -> bool:
     return classify_type(cls) is Kind.FOREIGN and classes.is_native(cls) and not classes.is_service(cls)
 
 
+def is_handle(value: object) -> bool:
+    """Return whether a library's object is opened and closed as a file is, and holds no arrays as a simulator does."""
+    cls: type = type(value)
+    is_closable = classify_type(cls) is Kind.FOREIGN and hasattr(cls, "__exit__") and hasattr(cls, "close")
+    return is_closable and not any(_is_training_data(type(member)) for member in list_members(value))
+
+
 def create_frozen(cls: Any, items: Any) -> Any:
     """Return an object of the kind `TUPLE`, given a dict for a frozendict and otherwise a list."""
     if cls in (*FROZEN_DICTS, torch.Size) or "n_sequence_fields" in vars(cls):  # The latter is a tuple from C code.
@@ -284,6 +291,8 @@ def _classify_by_base(cls: type) -> Kind | None:
 
 def _classify_by_origin(cls: type) -> Kind:
     package = get_package(cls)
+    if not isinstance(cls.__module__, str):  # The class of Cython's functions has their descriptor in its place.
+        return Kind.RESOURCE
     # Before Python 3.12, `make_dataclass` does not record the module of its caller.
     is_script = is_script_module(cls.__module__) or (package == "types" and is_dataclass(cls))
     if not is_script and issubclass(cls, Iterator):
@@ -306,7 +315,7 @@ def is_script_module(name: str | None) -> bool:
     """Return whether a module is the user's own code, and not part of Python or of an installed package."""
     package = str(name).partition(".")[0]
     file = getattr(sys.modules.get(str(name)), "__file__", None) or ""
-    if name is None or package in FRAMEWORKS or not is_user_module(name, file):
+    if not isinstance(name, str) or package in FRAMEWORKS or not is_user_module(name, file):
         return False
     if package == "__main__":
         return True

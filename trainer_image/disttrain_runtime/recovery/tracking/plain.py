@@ -103,7 +103,7 @@ def can_copy(value: object, is_known: Callable[[object], bool], sources: tables.
             if id(child) not in seen and (issubclass(type(child), tuple) or not is_known(child)):
                 seen.add(id(child))
                 members.append(child)
-        if type(member) is weakref.ref and not (id(member()) in seen or is_known(member())):
+        if type(member) is weakref.ref and not (member() is None or id(member()) in seen or is_known(member())):
             return False
     return True
 
