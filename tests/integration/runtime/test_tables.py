@@ -182,6 +182,36 @@ def check_resize():
         assert list(new.load(old.save(), is_resized=True).values()) == [Deviation.CHOSEN] and new.owner.value is share
 
 
+def check_resize_with_frames():
+    """A frame that has changed in place is restored unless the resize has given the rank other rows."""
+    old, _ = train(lambda: create_frame().iloc[::2].reset_index(), change_cells)
+    for stride, expected in ((2, []), (3, [Deviation.CHOSEN])):
+        new = Process(lambda stride=stride: create_frame().iloc[::stride].reset_index())
+        rows = read(new.owner.value if expected else old.owner.value)
+        assert list(new.load(old.save(), is_resized=True).values()) == expected and read(new.owner.value) == rows
+
+
+def check_large_share(*, is_built_again):
+    """After a resize, the script builds another share than the one without a copy."""
+    old, _ = train(lambda: create_dataset().to_pandas(), lambda frame: frame.iloc[::2].copy())
+    new = Process(lambda: create_dataset().to_pandas())
+    assert new.load(old.save(), is_resized=True) == {}
+    new.state.comparison.expect_samples(None)
+    if is_built_again:
+        new.owner.value = new.owner.value.iloc[::3].copy()
+    lost, doubts = new.state.comparison.compare(has_stepped=True)
+    assert (len(lost), len(doubts)) == ((0, 1) if is_built_again else (1, 0))
+
+
+def check_text(dtype):
+    frame = pandas.DataFrame({"text": pandas.Series(["a", None, "c"], dtype=dtype)})
+    digests = [tables.digest_frame(frame), tables.digest_frame(frame)]
+    for word in ("ab", "ac"):
+        frame.loc[2, "text"] = word * 2
+        digests.append(tables.digest_frame(frame))
+    assert digests[0] == digests[1] and len(set(digests)) == 3
+
+
 def test_tables():
     """The overlay's libraries must not stay imported in the process that runs the other tests."""
     path = os.pathsep.join([str(ensure_overlay("libraries")), *sys.path])
@@ -208,7 +238,12 @@ if __name__ == "__main__":
                 print(name, flush=True)
                 check_named(*case, is_built_again=False)
                 check_named(*case, is_built_again=True)
+            check_large_share(is_built_again=False)
+            check_large_share(is_built_again=True)
         for flag in (False, True):
             start = partial(start_with_client, is_excluded=flag)
             check_restored(lambda: DataModule(create_dataset()), shuffle_member, start)
         check_resize()
+        check_resize_with_frames()
+        for dtype in (object, "string[python]", "string[pyarrow]"):
+            check_text(dtype)

@@ -29,6 +29,7 @@ import threading
 import time
 import types
 import weakref
+import zipfile
 from concurrent.futures import Future, ThreadPoolExecutor
 from pathlib import Path
 from unittest.mock import Mock
@@ -249,6 +250,30 @@ def create_with_process_values():
     return function
 
 
+class cached_property:
+    def __get__(self, owner, cls):
+        return vars(owner).setdefault("layout", load("PIL.Image.new")("L", (1, 1)).im)
+
+
+class File:
+    """Stands for a file of a library such as h5py."""
+
+    __module__ = "numpy.unknown"
+    layout = cached_property()
+    close = __exit__ = print
+
+
+def open_file(**attributes):
+    vars(file := File()).update(attributes, descriptor=File().layout)
+    return file
+
+
+def create_pipeline():
+    pipeline = object.__new__(load("transformers.TextClassificationPipeline"))
+    vars(pipeline).update(model=torch.nn.Identity(), tokenize=os.getenv)
+    return pipeline
+
+
 HEALTHY = {
     "logger": (create_logger, lambda v, n: v.warning("step %d", n)),
     "progress bar": (lambda: load("tqdm.tqdm")(total=9, file=io.StringIO()), lambda v, _: v.update()),
@@ -280,6 +305,7 @@ HEALTHY = {
     "decimal context": (decimal.Context, lambda v, n: v.divide(1, n)),
     "neighbors": (lambda: load("sklearn.neighbors.KDTree")([[0.0]]), lambda v, n: v.query([[1.0]] * n)),
     "system entropy": (random.SystemRandom, lambda v, _: v.random()),
+    "cached property": (File, lambda v, _: v.layout),
     "global generator": (lambda: [random.random, np.random.rand], lambda v, _: [draw() for draw in v]),
     "values of the process": (create_with_process_values, lambda v, _: v()),
     "constant types": (lambda: [torch.float32, torch.finfo(), np.dtype("f4"), torch.ops.aten.add], lambda *_: None),
@@ -314,6 +340,27 @@ def test_object_that_the_script_keeps_changing_makes_the_state_incomplete(create
     old, named = train(create, advance)
     lost = {"the changes to owner.value": Deviation.INCOMPLETE}
     assert (named, *recover(create, old)[1:]) == (lost, lost, [])
+
+
+@pytest.mark.parametrize(
+    ("create", "act", "is_complete"),
+    [
+        (lambda: zipfile.ZipFile(io.BytesIO(), "w"), lambda v, n: v.writestr(str(n), ""), True),
+        (create_pipeline, count, True),
+        (open_file, count, True),
+        (lambda: open_file(position=np.zeros(1)), count, False),
+    ],
+    ids=["archive", "pipeline", "file", "simulator"],
+)
+def test_tool_that_is_opened_on_first_use_is_only_named(create, act, is_complete):
+    def advance(owner, step):
+        owner.value = owner.value or create()
+        act(owner.value, step)
+
+    old, named = train(lambda: None, advance)
+    _, losses, doubts = recover(lambda: None, old)
+    assert list(named.values()) == [Deviation.UNCERTAIN if is_complete else Deviation.INCOMPLETE]
+    assert (losses or doubts) and (Deviation.INCOMPLETE not in losses.values()) == is_complete
 
 
 @pytest.mark.parametrize(

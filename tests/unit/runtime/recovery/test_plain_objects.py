@@ -132,6 +132,7 @@ CREATED = {
     "transformed": (create_squashed, evaluate),
     "result of topk": (lambda: torch.rand(4).topk(2), lambda top: top.indices.tolist()),
     "study": (create_random_study, run_trial),
+    "dead reference": (lambda: Subset(range(9), [weakref.ref(set())]), lambda subset: subset.indices[0]()),
     "UUID": (uuid.uuid4, str),
     "array of objects": (lambda: np.array([[1], [2, 3]], object), np.ndarray.tolist),
     "sampler": (lambda: DistributedSampler(range(9), 2, 1, seed=5), list),
@@ -304,8 +305,10 @@ def test_tables_of_the_set_up_are_freed_with_the_call():
         (lambda rank: WeightedRandomSampler([1.0 + rank, 0.5, 2.0, 1.0], 2), False),
         (lambda rank: WeightedRandomSampler([float(index % 2 == rank) for index in range(4)], 2), True),
         (lambda rank: SubsetRandomSampler(range(rank, 4, 2)), True),
+        (lambda rank: DistributedSampler(range(4), 1, 0, seed=rank), False),
+        (lambda rank: DistributedSampler(range(4), 2, rank), True),
     ],
-    ids=["weights", "mask", "indices"],
+    ids=["weights", "mask", "indices", "seed", "rank"],
 )
 def test_samplers_of_the_old_ranks_differ_only_if_they_are_shares(create, is_share):
     def digest(rank):

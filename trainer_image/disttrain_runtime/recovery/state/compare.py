@@ -112,6 +112,7 @@ class Comparison:
         self._prepared: Collection[str] = ()
         """The keys of the changes that the first review has found."""
         self._num_reviews = self._step = 0
+        self._has_same_data = True
         self.expected: dict[str, str] = {}
         for place in self._places:
             if place.due_at < math.inf:
@@ -271,7 +272,8 @@ class Comparison:
         return [summarize_names(names)] if names else []
 
     def expect_samples(self, digests: Mapping[str, str] | None) -> None:
-        """Add the digests of datasets that 0.7.0 has stored. With None, datasets may differ, as after an edit."""
+        """Add the digests of datasets that 0.7.0 has stored. With None, they may differ, as after a resize."""
+        self._has_same_data = digests is not None
         if digests is None:
             rules = tuple(rule.value for rule in _DATA_RULES.values())
             self.expected = {key: each for key, each in self.expected.items() if not each.startswith(rules)}
@@ -291,11 +293,15 @@ class Comparison:
                     continue
             if rule not in (_Rule.STATE, _Rule.LOADED) and not has_stepped:
                 self.expected[key] = stored
-            elif rule in _ENFORCED:
+            elif rule in _ENFORCED and not (rule is _Rule.TABLE and self._is_built_anew(member)):
                 lost[member.description] = Deviation.INCOMPLETE
             else:
                 doubts.append(member.description)
         return lost, doubts
+
+    def _is_built_anew(self, member: _Member) -> bool:
+        """Return whether the script has replaced a table again, which a resize or an edit may give other rows."""
+        return not self._has_same_data and member.is_new_data and id(member.value) not in self._paths
 
     def _find_member(self, key: str, rule: _Rule) -> _Member | None:
         """Return None if an edit has removed the object, or the load has replaced it."""
@@ -319,11 +325,21 @@ def _is_held_by_script(member: _Member) -> bool:
     """
     cls: type = type(member.value)
     is_own = member.place.is_own if member.name == BODY else member.place.has_own_members
-    is_library_object = classify_type(cls) in (Kind.FOREIGN, Kind.RESOURCE) and not is_service(cls)
-    is_opaque = is_library_object or reading.find_native_base(cls) is not None
+    kind = classify_type(cls)
+    is_library_object = kind is Kind.FOREIGN or (kind is Kind.RESOURCE and not _is_tool(member.value))
+    is_opaque = (is_library_object and not is_service(cls)) or reading.find_native_base(cls) is not None
     return (
         is_own and is_opaque and not reading.is_constant(member.value) and not issubclass(cls, (*CONTAINERS, Iterator))
     )
+
+
+def _is_tool(value: object) -> bool:
+    """Return whether an object of Python or a framework keeps its data elsewhere, and only counts its own work.
+
+    An archive or a meter for a block of code is a context manager, and a pipeline runs a model.
+    """
+    runs_model = any(issubclass(type(each), torch.nn.Module) for each in (get_table(value) or {}).values())
+    return runs_model or hasattr(type(value), "__exit__")
 
 
 def _may_differ(member: _Member) -> bool:

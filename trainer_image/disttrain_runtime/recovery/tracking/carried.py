@@ -32,7 +32,7 @@ from disttrain_runtime.recovery.tracking.library_generators import LibraryGenera
 from disttrain_runtime.recovery.tracking.optimizers import OptimizerState
 from disttrain_runtime.recovery.tracking.outputs import OUTPUT_NAME
 from disttrain_runtime.recovery.tracking.storage import SharedStorage
-from disttrain_runtime.recovery.tracking.tracker import MISSING_FUNCTION, Losses, StateRoots, StateTracker
+from disttrain_runtime.recovery.tracking.tracker import MISSING_FUNCTION, OWN_SHARE, Losses, StateRoots, StateTracker
 from disttrain_runtime.serialization.digests import compute_checksums, digest_tensor, summarize_names
 from disttrain_runtime.serialization.host_copy import HostCopy
 from disttrain_runtime.serialization.parts import flatten_to_bytes
@@ -68,7 +68,7 @@ class Export:
         storages: The result of `SharedStorage.describe`, as JSON.
         generators: The result of `LibraryGenerators.read` by the rank, as JSON. A rank that a resize adds keeps its own
             generators, because it must not draw the same numbers as another rank.
-        origins: See `Shares.origins`. It is empty unless the entries have a new dataset or sampler.
+        origins: See `Shares.origins`. It is empty unless there are bodies, or a new dataset or sampler.
         has_hooks: Whether the entries have the hooks that training has added. Those of 0.7.0 or earlier do not.
     """
 
@@ -240,7 +240,7 @@ class CarriedState:
                     clock=tracker.clock,
                     storages=json.dumps(self._storage.describe(sources | self._list_optimizer_tensors(), sources)),
                     generators=json.dumps({os.environ.get("RANK", "0"): self._generators.read()}),
-                    origins=tracker.shares.origins if tracker.has_copied_data else "{}",
+                    origins=tracker.shares.origins if tracker.has_copied_data or bodies else "{}",
                     has_hooks=True,
                     unchecked=[f"the attributes of {model}"] * tracker.roots.is_opaque + unchecked,
                 ).add_losses(self._inherited | failures)
@@ -322,12 +322,22 @@ class CarriedState:
                     )
                 keys = export.entries.keys() & tracker.keys
                 checks.has_timer = any(has_reading(tracker.describe(key), tracker.get_value(key)) for key in keys)
-                self.comparison.load(export.digests, export.bodies)
+                problems |= self._load_bodies(tracker, export)
         if self._has_failed:
             problems[self._describe_failure()] = Deviation.INCOMPLETE
         self._inherited = problems
         self.report(export.add_losses(problems), checks)
         self.compare(checks, has_stepped=False)
+
+    def _load_bodies(self, tracker: StateTracker, export: Export) -> Losses:
+        """Load the comparison, and describe the frames that keep their rows because a resize has changed them."""
+        paths = {key: key.removesuffix("=") for key in export.bodies}
+        kept = {
+            key for key, path in paths.items() if tracker.shares.is_own_share(tracker.graph.objects.get(path), None)
+        }
+        digests = {key: digest for key, digest in export.digests.items() if key not in kept}
+        self.comparison.load(digests, {key: body for key, body in export.bodies.items() if key not in kept})
+        return {f"{tracker.describe(paths[key])} {OWN_SHARE}": Deviation.CHOSEN for key in sorted(kept)}
 
     def compare(self, checks: RecoveryChecks, *, has_stepped: bool) -> None:
         """Compare what no carrier has loaded with its saved digests. Call this again until the first step has ended."""

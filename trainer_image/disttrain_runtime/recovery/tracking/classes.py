@@ -150,7 +150,8 @@ def write_attributes(value: object, attributes: Mapping[str, Any]) -> None:
 @cache_by_class
 def _list_cached_properties(cls: type) -> frozenset[str]:
     members = (item for base in cls.__mro__[:-1] for item in vars(base).items())
-    return frozenset(name for name, member in members if type(member) is functools.cached_property)
+    # Many libraries have their own version of the one in `functools`.
+    return frozenset(name for name, member in members if type(member).__name__ == "cached_property")
 
 
 def list_caches(value: object) -> set[str]:

@@ -7,7 +7,7 @@ labelled = Subset(pool, labelled.indices + hardest)  # This is state, and begins
 
 As with what training assigns to a loader, a copy is restored only in place of a value that the resize has not changed.
 Where a rank has none, the ranks compare their copies after the first step. If these differ, the state is incomplete,
-unless they are samplers that only give the same samples other weights.
+unless they differ only in their seeds, or are samplers that only give the same samples other weights.
 """
 
 from __future__ import annotations
@@ -63,7 +63,7 @@ class Shares:
     def note_copies(self, values: Iterable[Any]) -> None:
         """Note the datasets and samplers that a load has created, which a later load may replace."""
         for value in values:
-            digest = digest_sample(value, self._paths, has_weights=not isinstance(value, Sampler))
+            digest = digest_sample(value, self._paths, has_weights=not isinstance(value, Sampler), has_seeds=False)
             self._copies[id(value)], self._digests[id(value)] = value, digest
 
     def digest_copies(self) -> str:
@@ -79,13 +79,14 @@ class Shares:
         return digest_sample(own) != digest_sample(copy)  # The script has built it again on its way to the position.
 
 
-def digest_sample(value: Any, skipped: Container[int] = (), *, has_weights: bool = True) -> int:
+def digest_sample(value: Any, skipped: Container[int] = (), *, has_weights: bool = True, has_seeds: bool = True) -> int:
     """Return a digest of the sizes and the first items of a value, at a cost that does not grow with its size.
 
-    Without `has_weights`, it only tells of each float whether it is zero.
+    Without `has_weights`, it only tells of each float whether it is zero. Without `has_seeds`, it leaves out the
+    attributes that are seeds, as it always does with the state of a generator.
     """
     with suppress(Exception):  # A tensor may have no data.
-        sample = list(islice(_list_sample(value, 0, skipped), _MAX_ITEMS))
+        sample = list(islice(_list_sample(value, 0, skipped, has_seeds), _MAX_ITEMS))
         return xxhash.xxh3_64_intdigest(repr(sample if has_weights else _drop_weights(sample)).encode())
     return 1
 
@@ -96,20 +97,20 @@ def _drop_weights(item: Any) -> object:
     return bool(item) if type(item) is float else item
 
 
-def _list_sample(value: Any, depth: int, skipped: Container[int]) -> Iterator[object]:
+def _list_sample(value: Any, depth: int, skipped: Container[int], has_seeds: bool) -> Iterator[object]:
     kind = classify_type(type(value))
     yield value if type(value) in (bool, int, float, range) else type(value).__name__
     if type(value) is str:  # It may be a whole corpus.
         yield () if find_credential(start := value[:_MAX_ITEMS]) else (len(value), start)
     elif tables.is_table(value):
         for cell in tables.list_sample(value):
-            yield from _list_sample(cell, _MAX_SAMPLED_DEPTH - 1, skipped)
+            yield from _list_sample(cell, _MAX_SAMPLED_DEPTH - 1, skipped, has_seeds)
     elif kind in (Kind.TENSOR, Kind.ARRAY):
         yield tuple(value.shape), value[(slice(2),) * value.ndim].tolist()
     elif depth < _MAX_SAMPLED_DEPTH:
         if is_container := kind in (Kind.CONTAINER, Kind.TUPLE):
             yield len(value)
-        attributes = read_attributes(value).items()
+        attributes = [each for each in read_attributes(value).items() if has_seeds or not each[0].endswith("seed")]
         public = (item for name, item in attributes if not (name.startswith("_") or has_secret_name([name])))
         for item in islice(list_values(value) if is_container else public, _MAX_SAMPLED_ITEMS):
-            yield from () if id(item) in skipped else _list_sample(item, depth + 1, skipped)
+            yield from () if id(item) in skipped else _list_sample(item, depth + 1, skipped, has_seeds)

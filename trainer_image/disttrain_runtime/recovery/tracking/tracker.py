@@ -48,7 +48,7 @@ Losses = dict[str, Deviation]
 MODES = "training modes"
 MISSING_FUNCTION = "(the script no longer has a function that training has put there)"
 _OTHER_OPTIMIZERS = "the other optimizers"
-_SHARE = "(it may depend on the number of ranks)"
+OWN_SHARE = "(it may depend on the number of ranks)"
 _MISFITS = (LookupError, TypeError, ValueError, AttributeError)
 
 
@@ -320,7 +320,7 @@ class StateTracker:
 
         def keeps_share(key: str, own: Any, copy: Any) -> bool:
             if is_kept := self.shares.is_own_share(own, copy):
-                failures[f"{self.describe(key)} {_SHARE}"] = Deviation.CHOSEN
+                failures[f"{self.describe(key)} {OWN_SHARE}"] = Deviation.CHOSEN
             return is_kept
 
         def decode(key: str, encoded: Encoded) -> Any:
@@ -359,7 +359,7 @@ class StateTracker:
 
     def _describe_misfit(self, key: str, error: Exception) -> Losses:
         if isinstance(error, tables.OtherSourceError) and self.shares.is_resized:
-            return {f"{self.describe(key)} {_SHARE}": Deviation.CHOSEN}
+            return {f"{self.describe(key)} {OWN_SHARE}": Deviation.CHOSEN}
         cause = f" {MISSING_FUNCTION}" if isinstance(error, MissingFunctionError) else ""
         return {self.describe(key) + cause: self._weigh(key, Deviation.INCOMPLETE)}
 

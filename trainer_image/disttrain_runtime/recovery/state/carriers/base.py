@@ -16,6 +16,7 @@ from disttrain_runtime.rank.checks import Deviation
 from disttrain_runtime.recovery.tracking.classes import is_buffer, is_service
 from disttrain_runtime.recovery.tracking.encoding import Encoded, Encoder, EncodingError
 from disttrain_runtime.recovery.tracking.graph import ObjectGraph
+from disttrain_runtime.recovery.tracking.kinds import is_handle
 
 Decode = Callable[[str, Encoded], Any]
 _RANDOM_NAME = re.compile(r"Random|R[nN][gG]|^(Bit)?Generator$|^(PCG64|MT19937|Philox|SFC64)|SeedSequence")
@@ -99,6 +100,8 @@ def raise_if_lost(value: Any, error: EncodingError, *, is_script: bool) -> None:
     kind = classify_part(error.cls) if type(value) is error.cls else Deviation.INCOMPLETE
     if is_service(type(value)) and not (is_buffer(type(value)) or error.holds_data):
         kind = Deviation.REPORTING
+    elif is_handle(value):  # Its data is outside the process, but it may have a position there.
+        kind = Deviation.UNCERTAIN
     raise LostEntryError(f"a {error} cannot be copied", kind)
 
 
