@@ -31,8 +31,9 @@ from disttrain_runtime.recovery.tracking.kinds import Kind
 from disttrain_runtime.recovery.tracking.library_generators import LibraryGenerators
 from disttrain_runtime.recovery.tracking.optimizers import OptimizerState
 from disttrain_runtime.recovery.tracking.outputs import OUTPUT_NAME
+from disttrain_runtime.recovery.tracking.roots import StateRoots
 from disttrain_runtime.recovery.tracking.storage import SharedStorage
-from disttrain_runtime.recovery.tracking.tracker import MISSING_FUNCTION, OWN_SHARE, Losses, StateRoots, StateTracker
+from disttrain_runtime.recovery.tracking.tracker import MISSING_FUNCTION, OWN_SHARE, Losses, StateTracker
 from disttrain_runtime.serialization.digests import compute_checksums, digest_tensor, summarize_names
 from disttrain_runtime.serialization.host_copy import HostCopy
 from disttrain_runtime.serialization.parts import flatten_to_bytes

@@ -41,8 +41,6 @@ from disttrain_runtime.recovery.tracking.untracked import UntrackedChanges
 from disttrain_runtime.serialization.digests import SMALL_BYTES
 from disttrain_runtime.torch_compat.fsdp import list_sharded_parameters
 
-__all__ = ["Losses", "StateRoots", "StateTracker", "build_graph"]
-
 Losses = dict[str, Deviation]
 """The kind of each loss, by a noun phrase that describes it."""
 MODES = "training modes"
