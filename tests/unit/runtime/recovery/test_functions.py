@@ -136,7 +136,32 @@ def freeze_hooked(s):
     s.layer.bias.requires_grad = False
 
 
+def scale_loss(s):
+    s.scaler = torch.amp.GradScaler("cpu", init_scale=2)
+    s.scaler.scale(torch.ones(()))
+
+    def scale(output):
+        s.scaler.update(s.scaler.get_scale() + 1)
+        return s.scaler.scale(output)
+
+    s.scale = scale
+
+
+def weigh_by_metric(s):
+    from torchmetrics import MaxMetric, MeanMetric, MetricCollection
+
+    s.metrics = MetricCollection([MeanMetric(), MaxMetric()])
+
+    def scale(output):
+        s.metrics.update(output.detach())
+        return output * sum(s.metrics.compute().values())
+
+    s.scale = scale
+
+
 CARRIED = {
+    "loss scaler": scale_loss,
+    "metrics": pytest.param(weigh_by_metric, marks=pytest.mark.slow),
     "lambda": lambda s: setattr(s, "scheduler", LambdaLR(s.optimizer, lambda count: 0.8**count)),
     "schedule of transformers": pytest.param(warm_up, marks=pytest.mark.slow),
     "optimizer with a scheduler": begin_phase,
@@ -317,6 +342,11 @@ def test_moved_function_keeps_its_name():
 
 
 EMPTY = ["new", "container", "builtins:dict", None, {"keys": [], "values": []}]
+SCALER = "torch.amp.grad_scaler"
+
+
+def put_in_scaler(*node):
+    return ["object", f"{SCALER}:GradScaler", {"keys": ["update"], "values": [["new", *node]]}]
 
 
 @pytest.mark.parametrize(
@@ -329,6 +359,10 @@ EMPTY = ["new", "container", "builtins:dict", None, {"keys": [], "values": []}]
         ["function", "json", functions._name_code(json.loads.__code__), [], []],
         ["partial", [["class", "pathlib:PurePath"], ["tuple", "builtins:tuple", []], EMPTY, EMPTY]],
         ["method", ["class", "pathlib:PurePath"], "text"],
+        ["class's function", SCALER, "_refresh_per_optimizer_state"],
+        put_in_scaler("class's function", "torch.serialization", "load"),
+        put_in_scaler("class's function", SCALER, "torch.load"),
+        put_in_scaler("function", "json", functions._name_code(json.loads.__code__), [], []),
     ],
     ids=lambda node: node[0],
 )

@@ -9,6 +9,7 @@ Unlike pickle, decoding imports nothing and calls no function that the data name
 from __future__ import annotations
 
 import datetime
+import inspect
 import json
 import logging
 import sys
@@ -83,6 +84,7 @@ class Decoder:
         self._graph = graph
         self._device = device
         self._labeled: dict[str, Any] = {}
+        self._homes: tuple[str, ...] = ()
         self.handles: dict[str, RemovableHandle] = defaultdict(lambda: RemovableHandle(OrderedDict()))
         self._columns: dict[str, ColumnDecoder] = {}
 
@@ -128,11 +130,15 @@ class Decoder:
             "array": tensors.decode_array,
             "objects": self._decode_objects,
             "weak": self._decode_weak,
-            "library function": lambda *name: _require_allowed(functions.find_harmless(*name)),
-            "library method": lambda owner, name: _require_allowed(
+            "library function": lambda *name: self._require_allowed(functions.find_harmless(*name)),
+            "class's function": lambda *name: self._require_allowed(functions.find_at_home(*name, self._homes)),
+            "signature": lambda parameters: _build_signature(self._decode(parameters)),
+            "library method": lambda owner, name: self._require_allowed(
                 functions.bind_library_method(self._decode(owner), name)
             ),
-            "method": lambda function, owner: _require_allowed(MethodType(self._decode(function), self._decode(owner))),
+            "method": lambda function, owner: self._require_allowed(
+                MethodType(self._decode(function), self._decode(owner))
+            ),
             "partial": self._decode_partial,
             "generator": self._decode_generator,
         }
@@ -206,14 +212,28 @@ class Decoder:
                 functions.reserve_hook_ids(self._labeled[label])
         elif tag == "function":
             module, name, cells, members = fields
-            self._labeled[label] = functions.create_function(module, name, list(map(self._find_cell, cells)))
+            self._labeled[label] = functions.create_function(
+                module, name, list(map(self._find_cell, cells)), self._homes
+            )
             functions.write_members(self._labeled[label], *self._decode_items(members))
         elif tag == "object":
             self._labeled[label] = self._create_object(fields[0])
-            write_attributes(self._labeled[label], self._decode_items(fields[1]))
+            self._fill_object(self._labeled[label], fields[1])
         else:
             self._labeled[label] = self._decoders[tag](*fields)
         return self._labeled[label]
+
+    def _fill_object(self, target: object, attributes: Any) -> None:
+        outer, self._homes = self._homes, functions.list_homes(type(target))
+        try:
+            write_attributes(target, self._decode_items(attributes))
+        finally:
+            self._homes = outer
+
+    def _require_allowed(self, function: Any) -> Any:
+        if not functions.is_allowed(function, self._homes):
+            raise functions.MissingFunctionError(type(function).__name__)
+        return function
 
     def _find_cell(self, place: list[Any] | None) -> Any:
         if place is None:
@@ -222,7 +242,7 @@ class Decoder:
 
     def _decode_partial(self, parts: Any) -> Any:
         function, arguments, keywords, attributes = self._decode_items(parts)
-        created = partial(_require_allowed(function), *arguments, **keywords)
+        created = partial(self._require_allowed(function), *arguments, **keywords)
         vars(created).update(attributes)
         return created
 
@@ -237,7 +257,7 @@ class Decoder:
             self._decode(fields[1])  # It may have a label.
             replace_items(target, self._decode_items(fields[2]))
         else:
-            write_attributes(target, self._decode_items(fields[1]))
+            self._fill_object(target, fields[1])
         return target
 
     def _create_container(self, name: str, option: Any) -> Any:
@@ -291,10 +311,8 @@ class Decoder:
         return {name_class(type(value)): type(value) for value in self._graph.by_kind[Kind.OBJECT].values()}[name]
 
 
-def _require_allowed(function: Any) -> Any:
-    if not functions.is_allowed(function):
-        raise functions.MissingFunctionError(type(function).__name__)
-    return function
+def _build_signature(parameters: list[tuple[str, Any, Any]]) -> inspect.Signature:
+    return inspect.Signature([inspect.Parameter(name, kind, default=default) for name, kind, default in parameters])
 
 
 class _TensorDecoder:

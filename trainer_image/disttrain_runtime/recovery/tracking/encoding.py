@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import datetime
 import enum
+import inspect
 import json
 import logging
 import marshal
@@ -146,6 +147,7 @@ class Encoder:
         self._name_hook = name_hook
         self._closures = closures
         self._is_in_function = False
+        self._homes: tuple[str, ...] = ()
         self._live = {id(value): name for name, value in (live or {}).items()}
         self._graph = graph
         self._read = read
@@ -216,19 +218,25 @@ class Encoder:
         if type(value) is RemovableHandle and (hook := self._name_hook(value)):
             self._result.handles.add(hook)
             return ["handle", hook]
-        return self._encode_unnamed(value, kind)
+        return self._find_reference(value) or self._encode_unnamed(value, kind)
 
-    def _encode_unnamed(self, value: Any, kind: Kind) -> list[Any]:
+    def _find_reference(self, value: object) -> list[Any] | None:
+        """Return a reference to an object that has been encoded already."""
         if id(value) in self._labels:
             return ["label", self._labels[id(value)][0]]
         for owner, columns in self._columns.items():
             if (number := columns.numbers.get(id(value))) is not None:
                 return ["item", owner, number]
+        return None
+
+    def _encode_unnamed(self, value: Any, kind: Kind) -> list[Any]:
         name = self._live.get(id(value))
         if name is not None and kind not in _COPIED_KINDS:
             return ["live", name]
         if tables.is_table(value):
             return self._encode_table(value)
+        if type(value) is inspect.Signature:  # Its annotations may be any objects, and do not affect a call.
+            return ["signature", self._encode([(p.name, int(p.kind), p.default) for p in value.parameters.values()])]
         is_dead_reference = type(value) is weakref.ref and value() is None
         if is_dead_reference or (kind is Kind.RESOURCE and plain.can_copy(value, self._is_known, self._graph.tables)):
             if issubclass(type(value), enum.Enum):
@@ -307,7 +315,7 @@ class Encoder:
 
     def _encode_callable(self, value: Any) -> list[Any]:
         # Training does not depend on a service, so an edit of its functions must not make the state incomplete.
-        if self._closures is None or self._is_service or not functions.is_allowed(value):
+        if self._closures is None or self._is_service or not functions.is_allowed(value, self._homes):
             raise EncodingError(value)
         # A library that keeps a module's `forward` in an attribute has wrapped it, and its wrapper is not carried.
         if type(value) is MethodType and functions.name_library_method(value) == "forward" and not self._is_in_function:
@@ -319,6 +327,8 @@ class Encoder:
                 return ["partial", self._encode_items([value.func, value.args, value.keywords, dict(vars(value))])]
             if name := functions.name_harmless(value):
                 return ["library function", *name]
+            if name := functions.name_at_home(value, self._homes):
+                return ["class's function", *name]
             if method := functions.name_library_method(value):
                 return ["library method", self._encode(value.__self__), method]
             if type(value) is MethodType:
@@ -330,7 +340,7 @@ class Encoder:
             self._is_omitted, self._is_in_function = outer
 
     def _encode_function(self, function: Any, closures: functions.Closures) -> list[Any]:
-        if type(function) is not FunctionType or (code := closures.name_code(function)) is None:
+        if type(function) is not FunctionType or (code := closures.name_code(function, self._homes)) is None:
             raise EncodingError(function)
         cells = closures.add(function, self._name, self._labels)
         new = {name for name, cell in zip(function.__code__.co_freevars, cells, strict=True) if cell is None}
@@ -357,6 +367,7 @@ class Encoder:
             attributes = {name: item for name, item in attributes.items() if name != "step"}
         if kind is Kind.FOREIGN and not is_plain_object(value):
             raise EncodingError(value)
+        outer, self._homes = self._homes, functions.list_homes(cls)
         try:
             return self._encode_items(attributes)
         except EncodingError as error:
@@ -365,6 +376,8 @@ class Encoder:
             if error.is_resource and (has_data or kind is Kind.FOREIGN or issubclass(cls, Optimizer)):
                 raise EncodingError(value) from None
             raise
+        finally:
+            self._homes = outer
 
     def _encode_tensor(self, value: Tensor) -> list[Any]:
         local = get_local_tensor(value)

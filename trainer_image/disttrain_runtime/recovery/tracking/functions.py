@@ -7,7 +7,8 @@ if epoch == 10:  # A process that resumes in epoch 12 never runs this.
 
 The next process has the same source, so the code of that lambda is a name and a digest. Only its defaults, attributes
 and closure are copied. A copied variable no longer follows the original, so a function is refused if anything else may
-still assign to that variable. Of the functions of libraries, only those that compute on their arguments can be named.
+still assign to that variable. Of the functions of libraries, only those that compute on their arguments can be named,
+and inside a library's object also those of the modules that define its class.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ import sys
 import types
 import weakref
 from collections import OrderedDict
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from typing import Any, NamedTuple
 
 import torch
@@ -28,7 +29,8 @@ import xxhash
 from torch import Tensor, nn
 from torch.utils.hooks import RemovableHandle
 
-from disttrain_runtime.recovery.tracking.classes import read_closure
+from disttrain_runtime.recovery.state.exempt import find_exemption_of_name
+from disttrain_runtime.recovery.tracking.classes import cache_by_class, get_package, read_closure
 from disttrain_runtime.recovery.tracking.graph import ObjectGraph, is_script_function, list_globals
 from disttrain_runtime.recovery.tracking.kinds import Kind, classify, get_first_item, is_script_module
 
@@ -55,7 +57,7 @@ def _parse(path: str) -> ast.Module:
 
 @functools.cache
 def _index_code(module: str) -> dict[str, types.CodeType]:
-    """Return the code of each function in one of the script's modules, by its name. Nothing is run."""
+    """Return the code of each function in a module, by its name. Nothing is run."""
     path = str(getattr(sys.modules[module], "__file__", ""))
     codes = [compile(_parse(path), path, "exec", dont_inherit=True)]
     for code in codes:
@@ -80,9 +82,13 @@ def _describe(constant: object) -> object:
     return _name_code(constant) if isinstance(constant, types.CodeType) else constant
 
 
-def create_function(module: str, name: str, cells: list[Any]) -> types.FunctionType:
-    """Return a function with the script's code of that name. Raises MissingFunctionError."""
-    if module not in sys.modules or not is_script_module(module) or name not in _index_code(module):
+def create_function(module: str, name: str, cells: list[Any], homes: Collection[str]) -> types.FunctionType:
+    """Return a function with the code of that name in the script or in `homes`. Raises MissingFunctionError."""
+    if (
+        module not in sys.modules
+        or not (is_script_module(module) or module in homes)
+        or name not in _index_code(module)
+    ):
         raise MissingFunctionError(name)
     return types.FunctionType(_index_code(module)[name], vars(sys.modules[module]), closure=tuple(cells))
 
@@ -144,12 +150,43 @@ def bind_library_method(owner: Any, name: str) -> Any:
     return function and function.__get__(owner)
 
 
-def is_allowed(function: Any) -> bool:
-    """Return whether a state may make a callable a hook, or give it arguments."""
+@cache_by_class
+def list_homes(cls: type) -> tuple[str, ...]:
+    """Return the modules of libraries that define a class or its bases. Its instances may hold their functions."""
+    modules = dict.fromkeys(base.__module__ for base in cls.__mro__ if get_package(base) not in sys.stdlib_module_names)
+    return tuple(each for each in modules if not (is_script_module(each) or find_exemption_of_name(each)))
+
+
+def find_at_home(module: str, name: str, homes: Collection[str]) -> Any:
+    """Return the Python function of its own package that one of `homes` has under a qualified name, or None."""
+    found: Any = sys.modules.get(module) if module in homes else None
+    for part in name.split("."):
+        found = getattr(found, "__dict__", {}).get(part)
+        if isinstance(found, types.ModuleType):
+            return None
+    is_function = type(found) is types.FunctionType
+    return found if is_function and _get_module(found).partition(".")[0] == module.partition(".")[0] else None
+
+
+def name_at_home(function: Any, homes: Collection[str]) -> list[str] | None:
+    """Return the module and the name with which `find_at_home` finds a function, or None."""
+    name = function.__qualname__ if type(function) is types.FunctionType else ""
+    return next(([each, name] for each in homes if find_at_home(each, name, homes) is function), None)
+
+
+def _get_module(function: types.FunctionType) -> str:
+    """`functools.wraps` replaces `__module__`, but not the global variables."""
+    return str(function.__globals__.get("__name__"))
+
+
+def is_allowed(function: Any, homes: Collection[str] = ()) -> bool:
+    """Return whether a state may make a callable a hook, or give it arguments, inside an object with these `homes`."""
     if type(function) is functools.partial:
-        return is_allowed(function.func)
+        return is_allowed(function.func, homes)
     if isinstance(function, types.MethodType):
-        return is_allowed(function.__func__) or bool(name_library_method(function))
+        return is_allowed(function.__func__, homes) or bool(name_library_method(function))
+    if type(function) is types.FunctionType and (_get_module(function) in homes or name_at_home(function, homes)):
+        return True
     # The data chooses the attributes of a new object, so its own `__module__` proves nothing.
     named = function if isinstance(function, type | types.FunctionType) else type(function)
     return is_script_function(named) or bool(name_harmless(function) or name_library_method(function))
@@ -249,16 +286,18 @@ class Closures:
             id(scope.owner): key for key, scope in self._graph.scopes.items() if type(scope.owner) is types.CellType
         }
 
-    def name_code(self, function: types.FunctionType) -> list[str] | None:
+    def name_code(self, function: types.FunctionType, homes: Collection[str]) -> list[str] | None:
         """Return the module and the name for `create_function`, or None if another process cannot run the code."""
-        module = str(function.__globals__.get("__name__"))
+        module = _get_module(function)
         if (
-            not is_script_module(module)
+            not (is_script_module(module) or module in homes)
             or getattr(sys.modules.get(module), "__dict__", None) is not function.__globals__
         ):
             return None
         name = _name_code(function.__code__)
-        return [module, name] if name in _index_code(module) and self._has_globals(function, set()) else None
+        # A library's function depends on the global variables of its module no more than the methods of its class do.
+        is_runnable = name in _index_code(module) and (module in homes or self._has_globals(function, set()))
+        return [module, name] if is_runnable else None
 
     def _has_globals(self, function: types.FunctionType, seen: set[int]) -> bool:
         """Return whether each global variable that a function uses is tracked, or is the same in every process."""
