@@ -2,8 +2,8 @@ apiVersion: v2
 name: disttrain
 description: The disttrain operator, which runs fault-tolerant PyTorch training jobs (DistTrainJob) on Kubernetes.
 type: application
-version: 0.7.0
-appVersion: "0.7.0"
+version: 0.8.0
+appVersion: "0.8.0"
 # Required for CEL rules with fieldPath in the CRD, and for TokenReviews that name the token's pod.
 kubeVersion: ">=1.29.0-0"
 keywords: [pytorch, distributed-training, fault-tolerance, operator]

@@ -158,7 +158,7 @@ def test_operator_environment(render: Render) -> None:
         "DISTTRAIN_LOG_LEVEL": "info",
         "DISTTRAIN_LOG_FORMAT": "json",
     }
-    assert container["image"] == "local.invalid/disttrain/operator:0.7.0"
+    assert container["image"] == "local.invalid/disttrain/operator:0.8.0"
 
 
 def test_image_by_tag_or_digest(render: Render) -> None:
