@@ -130,6 +130,7 @@ CREATED = {
     "Beta": (lambda: distributions.Beta(torch.rand(2), 2.0), evaluate),
     "Independent": (lambda: distributions.Independent(distributions.Normal(torch.rand(2), 1.0), 1), evaluate),
     "transformed": (create_squashed, evaluate),
+    "sparse tensor": (lambda: torch.rand(3, 3).tril().to_sparse(), lambda graph: (graph @ torch.ones(3, 1)).tolist()),
     "result of topk": (lambda: torch.rand(4).topk(2), lambda top: top.indices.tolist()),
     "study": (create_random_study, run_trial),
     "dead reference": (lambda: Subset(range(9), [weakref.ref(set())]), lambda subset: subset.indices[0]()),

@@ -126,6 +126,9 @@ class Decoder:
             "live": self._live.__getitem__,
             "into": self._decode_into,
             "tensor": tensors.decode_tensor,
+            "sparse": lambda parts, is_coalesced: torch.sparse_coo_tensor(
+                *self._decode(parts), is_coalesced=is_coalesced, check_invariants=False
+            ),
             "shard": tensors.decode_shard,
             "array": tensors.decode_array,
             "objects": self._decode_objects,

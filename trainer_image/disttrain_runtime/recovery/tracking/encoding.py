@@ -65,7 +65,7 @@ from disttrain_runtime.recovery.tracking.storage import Anchors, list_live_parts
 from disttrain_runtime.recovery.tracking.watchers import list_parts
 from disttrain_runtime.serialization.places import describe_place
 from disttrain_runtime.torch_compat.optimizers import has_step_wrapper
-from disttrain_runtime.torch_compat.tensors import get_base
+from disttrain_runtime.torch_compat.tensors import get_base, get_sparse_parts
 
 _MAX_SCALARS = 2048
 _MAX_ITEMS = 256
@@ -380,6 +380,8 @@ class Encoder:
             self._homes = outer
 
     def _encode_tensor(self, value: Tensor) -> list[Any]:
+        if type(value) is Tensor and value.layout is torch.sparse_coo and not is_trained_leaf(value):
+            return ["sparse", self._encode((*get_sparse_parts(value), value.shape)), value.is_coalesced()]
         local = get_local_tensor(value)
         if type(local) not in (Tensor, nn.Parameter) or local.layout != torch.strided:
             raise EncodingError(value)

@@ -34,7 +34,6 @@ from disttrain_runtime.serialization.parts import flatten_to_bytes, list_dense_p
 from disttrain_runtime.serialization.places import Place, describe_place
 from disttrain_runtime.torch_compat.tensors import (
     DisableTorchFunctionSubclass,
-    get_sparse_parts,
     make_subclass,
     wrap_shard,
 )
@@ -71,7 +70,7 @@ class Addresses:
 class ExactEncoder(Encoder):
     """Encodes live values with everything that `torch.save` keeps, for `ExactDecoder`.
 
-    That includes strides, shared memory, tensor subclasses, sparse tensors and the plain objects of any library.
+    That includes strides, shared memory, tensor subclasses and the plain objects of any library.
 
     Args:
         graph: The objects that the other process has too. A view of one of its tensors stays a view.
@@ -141,9 +140,9 @@ class ExactEncoder(Encoder):
             names, context = value.__tensor_flatten__()
             inner = {name: getattr(value, name) for name in names}
             return ["wrapper", self._encode(cls), self._encode((inner, context, value.shape, value.stride()))]
+        if cls is Tensor and value.is_sparse:
+            return super()._encode_tensor(value)
         with DisableTorchFunctionSubclass():
-            if value.layout is torch.sparse_coo and cls is Tensor:
-                return ["sparse", self._encode((*get_sparse_parts(value), value.shape)), value.is_coalesced()]
             is_odd = value.is_quantized or value.is_nested or value.is_meta or value.is_neg()
             if is_odd or value.layout is not torch.strided or cls.__torch_dispatch__ is not Tensor.__torch_dispatch__:
                 raise EncodingError(value)
@@ -200,9 +199,6 @@ class ExactDecoder(Decoder):
             "view": self._decode_view,
             "managed": lambda view: self._decode(view).to(self._managed_device),
             "wrapper": lambda cls, arguments: self._decode(cls).__tensor_unflatten__(*self._decode(arguments)),
-            "sparse": lambda parts, is_coalesced: torch.sparse_coo_tensor(
-                *self._decode(parts), is_coalesced=is_coalesced, check_invariants=False
-            ),
             "dtensor": self._decode_dtensor,
         }
 
