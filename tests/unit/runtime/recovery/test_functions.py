@@ -1,8 +1,10 @@
 """A function or a hook that training creates is restored exactly, or else makes the state incomplete."""
 
 import functools
+import importlib
 import json
 import os
+import sys
 import threading
 import types
 from unittest.mock import Mock
@@ -12,7 +14,7 @@ import torch
 from torch import nn
 from torch.nn.modules.module import register_module_forward_hook
 from torch.nn.utils import prune
-from torch.optim.lr_scheduler import LambdaLR
+from torch.optim.lr_scheduler import CyclicLR, LambdaLR
 
 from disttrain_runtime.rank.checks import Deviation
 from disttrain_runtime.recovery.tracking import functions
@@ -159,7 +161,19 @@ def weigh_by_metric(s):
     s.scale = scale
 
 
+def cycle_rate(s):
+    s.scheduler = CyclicLR(s.optimizer, 0.01, 0.1, 2, cycle_momentum=False)
+
+
+def decay_edges(s):
+    s.edges = torch.ones(2)
+    s.graph = torch.sparse_coo_tensor([[0, 1], [1, 0]], s.edges, check_invariants=True)
+    s.shift = lambda output: s.edges.mul_(0.9)[0] + s.graph @ output
+
+
 CARRIED = {
+    "sparse tensor with shared values": decay_edges,
+    "scheduler with its own function": cycle_rate,
     "loss scaler": scale_loss,
     "metrics": pytest.param(weigh_by_metric, marks=pytest.mark.slow),
     "lambda": lambda s: setattr(s, "scheduler", LambdaLR(s.optimizer, lambda count: 0.8**count)),
@@ -304,6 +318,79 @@ def test_inexact_copy_makes_the_state_incomplete(change):
     _, process, export, _held = save_after(change)
     assert Deviation.INCOMPLETE in export.losses.values()
     assert Deviation.INCOMPLETE in process.state.find_problems(2).values()
+
+
+PATCHING_LIBRARY = """
+import functools
+
+class Damper:
+    def __init__(self, module):
+        inner = module.forward
+        self.forward = module.forward = functools.wraps(inner)(lambda rows: inner(rows) / 2)
+
+class Clipper:
+    def __init__(self, parameter):
+        self.parameters, self.hook = [parameter], self.clip
+        parameter.register_hook(self.hook)
+
+    def clip(self, gradient):
+        return gradient / 2
+
+class Shrinker:
+    def __init__(self, optimizer):
+        self.optimizer, self.hook = optimizer, shrink
+        optimizer.register_step_post_hook(shrink)
+
+def shrink(optimizer, *_):
+    optimizer.param_groups[0]["params"][0].data.mul_(0.5)
+
+class Lazy:
+    def __init__(self, parameter):
+        self.parameter, self.helper = parameter, None
+
+    def __call__(self, output):
+        self.helper = self.helper or Clipper(self.parameter)
+        return output
+"""
+PATCHES = {
+    "forward": lambda library, s: library.Damper(s.layer),
+    "gradient hook": lambda library, s: library.Clipper(s.layer.bias),
+    "step hook": lambda library, s: library.Shrinker(s.optimizer),
+}
+
+
+@pytest.fixture(scope="module")
+def library(tmp_path_factory):
+    (directory := tmp_path_factory.mktemp("library") / "site-packages").mkdir()
+    (directory / "patching_library.py").write_text(PATCHING_LIBRARY)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.syspath_prepend(directory)
+        module = importlib.import_module("patching_library")
+    yield module
+    del sys.modules[module.__name__]
+
+
+@pytest.mark.parametrize("patch", PATCHES.values(), ids=PATCHES)
+def test_library_object_is_not_restored_without_its_effect_on_the_model(library, patch):
+    script, process = start()
+    script.helper = patch(library, script)
+    script.train()
+    assert Deviation.INCOMPLETE in process.state.find_problems(1).values()
+    assert Deviation.INCOMPLETE in process.save().losses.values()
+
+
+def test_library_creates_its_helper_again_and_registers_it(library):
+    def create():
+        script = Script()
+        script.scale = library.Lazy(script.layer.bias)
+        return script, Process(lambda: script, models={"model": script.model})
+
+    (old, first), (new, second) = create(), create()
+    old.train()
+    assert first.state.find_problems(1) == {}
+    new.model.load_state_dict(old.model.state_dict())
+    assert second.load(first.save()) == {}
+    assert [new.train(), new.train()] == [old.train(), old.train()]
 
 
 def test_global_hook_makes_the_state_incomplete():

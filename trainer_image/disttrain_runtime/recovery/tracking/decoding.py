@@ -87,6 +87,8 @@ class Decoder:
         self._homes: tuple[str, ...] = ()
         self.handles: dict[str, RemovableHandle] = defaultdict(lambda: RemovableHandle(OrderedDict()))
         self._columns: dict[str, ColumnDecoder] = {}
+        self._sparse: list[tuple[Tensor, Callable[[], Tensor]]] = []
+        """Each sparse tensor, and a function that builds it from its decoded indices and values."""
 
     def _build_decoders(self) -> dict[str, Callable[..., Any]]:
         graph, tensors = self._graph, self._tensors
@@ -126,9 +128,7 @@ class Decoder:
             "live": self._live.__getitem__,
             "into": self._decode_into,
             "tensor": tensors.decode_tensor,
-            "sparse": lambda parts, is_coalesced: torch.sparse_coo_tensor(
-                *self._decode(parts), is_coalesced=is_coalesced, check_invariants=False
-            ),
+            "sparse": self._decode_sparse,
             "shard": tensors.decode_shard,
             "array": tensors.decode_array,
             "objects": self._decode_objects,
@@ -171,6 +171,11 @@ class Decoder:
         """Return the tensors that decoding has created, by their labels."""
         return {label: value for label, value in self._labeled.items() if issubclass(type(value), Tensor)}
 
+    def rebuild_sparse(self) -> None:
+        """Let the sparse tensors use their indices and values again, after these were moved into shared memory."""
+        for tensor, build in self._sparse:
+            tensor.data = build()
+
     def _decode(self, node: Any) -> Any:
         return self._decoders[node[0]](*node[1:]) if isinstance(node, list) else node
 
@@ -182,6 +187,12 @@ class Decoder:
         contents = self._decode(node)
         # A buffer with the credential of an earlier job is left out.
         return contents[0] if type(contents[0]) is Placeholder else holders.create(name, contents)
+
+    def _decode_sparse(self, parts: Any, is_coalesced: bool) -> Tensor:
+        arguments = self._decode(parts)
+        build = partial(torch.sparse_coo_tensor, *arguments, is_coalesced=is_coalesced, check_invariants=False)
+        self._sparse.append((tensor := build(), build))
+        return tensor
 
     def _decode_table(self, parts: Any) -> Any:
         self.has_data = True

@@ -32,6 +32,7 @@ import torch
 import xxhash
 from torch import Tensor, nn
 from torch.optim import Optimizer
+from torch.optim.lr_scheduler import LRScheduler
 from torch.utils.hooks import RemovableHandle
 
 from disttrain_runtime.recovery.state.dtensors import describe_shard, get_local_tensor, is_dtensor
@@ -73,6 +74,7 @@ _ABRIDGED_ITEMS = 32
 """Where the time per step matters, a longer list of objects is represented by its length and its last items."""
 _COPIED_KINDS = (Kind.CONTAINER, Kind.GENERATOR, Kind.OBJECT, Kind.FOREIGN)
 _OMITTED_KINDS = (Kind.RESOURCE, Kind.OBJECT)
+_HOOKABLE = (nn.Module, nn.Parameter, Optimizer)
 _TEXT_TAGS = {torch.dtype: "dtype", PurePath: "file", complex: "complex", Decimal: "Decimal", Fraction: "Fraction"}
 CREATED_RESOURCES: dict[str, Callable[[], Any]] = {
     "lock": threading.Lock,
@@ -148,6 +150,10 @@ class Encoder:
         self._closures = closures
         self._is_in_function = False
         self._homes: tuple[str, ...] = ()
+        self._home_function: object = None
+        """A function that the innermost object may have only because of `_homes`."""
+        self._num_hookable = 0
+        """The number of references to the set-up's modules, parameters and optimizers so far."""
         self._live = {id(value): name for name, value in (live or {}).items()}
         self._graph = graph
         self._read = read
@@ -212,16 +218,19 @@ class Encoder:
             return ["tuple", name_class(type(value)), nodes]
         path, owner = self._graph.paths.get(id(value)), self._owner
         if path is not None and not (owner is not None and kind in _COPIED_KINDS and is_inside(path, [owner])):
+            self._num_hookable += issubclass(type(value), _HOOKABLE)
             return ["path", path]
+        if kind is Kind.FUNCTION and self._home_function is None and functions.is_at_home(value, self._homes):
+            self._home_function = value
         if is_view_of_data(value):  # It has no label, because a cycle may lead to it before it can be created.
             return ["proxy", self._encode(get_proxied(value))]
-        if type(value) is RemovableHandle and (hook := self._name_hook(value)):
-            self._result.handles.add(hook)
-            return ["handle", hook]
         return self._find_reference(value) or self._encode_unnamed(value, kind)
 
     def _find_reference(self, value: object) -> list[Any] | None:
-        """Return a reference to an object that has been encoded already."""
+        """Return a reference to the handle of a carried hook, or to an object that has been encoded already."""
+        if type(value) is RemovableHandle and (hook := self._name_hook(value)):
+            self._result.handles.add(hook)
+            return ["handle", hook]
         if id(value) in self._labels:
             return ["label", self._labels[id(value)][0]]
         for owner, columns in self._columns.items():
@@ -367,17 +376,30 @@ class Encoder:
             attributes = {name: item for name, item in attributes.items() if name != "step"}
         if kind is Kind.FOREIGN and not is_plain_object(value):
             raise EncodingError(value)
-        outer, self._homes = self._homes, functions.list_homes(cls)
         try:
-            return self._encode_items(attributes)
+            return self._encode_at_home(cls, attributes)
         except EncodingError as error:
             # Another object with a file or a thread is taken for a resource, but these are known to hold state.
             has_data = not is_service(cls) and any(is_buffer(type(item)) for item in attributes.values())
             if error.is_resource and (has_data or kind is Kind.FOREIGN or issubclass(cls, Optimizer)):
                 raise EncodingError(value) from None
             raise
+
+    def _encode_at_home(self, cls: type, attributes: dict[str, Any]) -> Any:
+        """Encode the attributes of an object, with the functions of its library unless it may have registered them.
+
+        A load does not repeat what a library has done to the set-up, such as adding a hook or wrapping `forward`.
+        """
+        outer, num_hookable = (self._homes, self._home_function), self._num_hookable
+        self._homes, self._home_function = functions.list_homes(cls), None
+        try:
+            nodes, function = self._encode_items(attributes), self._home_function
         finally:
-            self._homes = outer
+            self._homes, self._home_function = outer
+        # A scheduler only calls its functions.
+        if function is not None and self._num_hookable > num_hookable and not issubclass(cls, LRScheduler):
+            raise EncodingError(function)
+        return nodes
 
     def _encode_tensor(self, value: Tensor) -> list[Any]:
         if type(value) is Tensor and value.layout is torch.sparse_coo and not is_trained_leaf(value):

@@ -179,14 +179,25 @@ def _get_module(function: types.FunctionType) -> str:
     return str(function.__globals__.get("__name__"))
 
 
+def is_at_home(function: Any, homes: Collection[str]) -> bool:
+    """Return whether a callable is allowed only because it is inside an object with these `homes`."""
+    if type(function) is functools.partial:
+        return is_at_home(function.func, homes)
+    if isinstance(function, types.MethodType):
+        return is_at_home(function.__func__, homes) and not name_library_method(function)
+    if type(function) is not types.FunctionType:
+        return False
+    return bool(_get_module(function) in homes or name_at_home(function, homes)) and not name_harmless(function)
+
+
 def is_allowed(function: Any, homes: Collection[str] = ()) -> bool:
     """Return whether a state may make a callable a hook, or give it arguments, inside an object with these `homes`."""
-    if type(function) is functools.partial:
-        return is_allowed(function.func, homes)
-    if isinstance(function, types.MethodType):
-        return is_allowed(function.__func__, homes) or bool(name_library_method(function))
-    if type(function) is types.FunctionType and (_get_module(function) in homes or name_at_home(function, homes)):
+    if is_at_home(function, homes):
         return True
+    if type(function) is functools.partial:
+        return is_allowed(function.func)
+    if isinstance(function, types.MethodType):
+        return is_allowed(function.__func__) or bool(name_library_method(function))
     # The data chooses the attributes of a new object, so its own `__module__` proves nothing.
     named = function if isinstance(function, type | types.FunctionType) else type(function)
     return is_script_function(named) or bool(name_harmless(function) or name_library_method(function))

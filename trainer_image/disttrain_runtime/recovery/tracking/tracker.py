@@ -351,6 +351,7 @@ class StateTracker:
             optimizer.param_groups[:] = [tracked.get(id(group), group) for group in optimizer.param_groups]
         self.shares.note_copies(decoder.list_data())
         on_loaded(decoder.list_tensors())
+        decoder.rebuild_sparse()
         self.tensors.accept(constants)
         self._forget_unreachable()
         return failures
