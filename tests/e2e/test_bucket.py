@@ -13,7 +13,7 @@ from support.harness.project import Project
 from support.harness.s3_server import BUCKET, S3Server
 from support.job_files import read_files
 
-pytestmark = [pytest.mark.cluster, pytest.mark.timeout(600)]
+pytestmark = pytest.mark.cluster
 
 STORAGE = (f"--storage=s3://{BUCKET}/runs", "--secret=bucket")
 SCRIPT = """

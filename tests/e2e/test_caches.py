@@ -6,7 +6,7 @@ import pytest
 
 from support.harness.cluster import Cluster, job
 
-pytestmark = [pytest.mark.cluster, pytest.mark.timeout(600)]
+pytestmark = pytest.mark.cluster
 
 SCRIPT = """
 import os, time, torch

@@ -19,7 +19,7 @@ from disttrain.sdk.connection import connect
 from disttrain.sdk.transport import Request
 from support.harness.cluster import trainer_image
 
-pytestmark = [pytest.mark.cluster, pytest.mark.timeout(600)]
+pytestmark = pytest.mark.cluster
 
 
 @pytest.fixture(scope="module")

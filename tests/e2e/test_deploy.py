@@ -21,7 +21,7 @@ from dev.ports import allocate_port
 from support.harness.cluster import Cluster
 from support.helm import Helm
 
-pytestmark = [pytest.mark.cluster, pytest.mark.disruptive, pytest.mark.release, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.cluster, pytest.mark.disruptive, pytest.mark.release]
 
 
 @pytest.fixture

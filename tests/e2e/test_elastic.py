@@ -6,7 +6,7 @@ import pytest
 
 from support.harness.cluster import SLOW_HANG_DETECTION, Cluster, Job, job
 
-pytestmark = [pytest.mark.cluster, pytest.mark.timeout(600)]
+pytestmark = pytest.mark.cluster
 
 CHECKPOINT = {"volume": {"size": "256Mi"}, "everySteps": 10}
 SNAPSHOT_STEPS = 5

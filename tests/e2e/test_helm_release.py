@@ -12,7 +12,7 @@ from dev.cluster.paths import REPOSITORY
 from dev.release import check_versions, package_chart, read_versions
 from support.helm import Helm, require_helm
 
-pytestmark = [pytest.mark.cluster, pytest.mark.timeout(300)]
+pytestmark = pytest.mark.cluster
 
 
 def test_namespaced_release_passes_helm_test(kubeconfig: Path, tmp_path: Path) -> None:

@@ -11,7 +11,7 @@ import pytest
 
 from support.harness.cluster import SLOW_HANG_DETECTION, Cluster, create_endless_job, job, python
 
-pytestmark = [pytest.mark.cluster, pytest.mark.timeout(600)]
+pytestmark = pytest.mark.cluster
 
 OPERATOR = "system:serviceaccount:disttrain-system:disttrain"
 READ_STORE = """

@@ -13,7 +13,7 @@ from dev.access import environment, image
 from disttrain.sdk.log_lines import find_errors, parse
 from support.harness.cluster import CODE_VOLUME, SLOW_HANG_DETECTION, Cluster, Job, job, python, run_torchrun
 
-pytestmark = [pytest.mark.cluster, pytest.mark.timeout(900)]
+pytestmark = pytest.mark.cluster
 
 SUPPORT = Path(__file__).parents[1] / "support"
 VOLUME = {"volume": {"size": "256Mi"}}

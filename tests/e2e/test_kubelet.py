@@ -6,7 +6,7 @@ import pytest
 
 from support.harness.cluster import Cluster, job
 
-pytestmark = [pytest.mark.cluster, pytest.mark.timeout(400)]
+pytestmark = pytest.mark.cluster
 
 
 def test_ephemeral_storage_eviction_is_charged(cluster: Cluster) -> None:

@@ -16,7 +16,7 @@ from dev.cluster.paths import current_paths
 from support.harness.cluster import Cluster, job, python
 from support.harness.leader import find_node_without_leader
 
-pytestmark = [pytest.mark.cluster, pytest.mark.disruptive, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.cluster, pytest.mark.disruptive]
 
 CUT_OFF_SECONDS = 30.0
 """Several times the silence after which the operator replaces a pod that its peers cannot reach."""

@@ -6,7 +6,7 @@ import pytest
 
 from support.harness.cluster import Cluster, job
 
-pytestmark = [pytest.mark.cluster, pytest.mark.timeout(600)]
+pytestmark = pytest.mark.cluster
 
 
 def test_healthy_job_passes(cluster: Cluster) -> None:

@@ -16,7 +16,7 @@ from dev.access import REPOSITORY, environment, image
 from dev.cluster.paths import Paths
 from support.harness.cluster import CODE_VOLUME, PYTHON, SIGNAL_RANK, Cluster, Job, job, remove_pods, run_torchrun
 
-pytestmark = [pytest.mark.cluster, pytest.mark.disruptive, pytest.mark.timeout(1200)]
+pytestmark = [pytest.mark.cluster, pytest.mark.disruptive]
 
 STEPS = 48
 SNAPSHOT_STEPS = 7

@@ -23,7 +23,7 @@ from support.harness.dashboard import serve_dashboard
 from support.harness.local_run import build_environment
 from support.job_files import read_files
 
-pytestmark = [pytest.mark.cluster, pytest.mark.timeout(600)]
+pytestmark = pytest.mark.cluster
 
 SCRIPT = """\
 import hashlib, os, pathlib, time

@@ -13,7 +13,7 @@ from support.harness.cluster import Cluster
 from support.harness.local_run import SCRIPTS
 from support.harness.project import Project
 
-pytestmark = [pytest.mark.cluster, pytest.mark.timeout(900)]
+pytestmark = pytest.mark.cluster
 
 
 def test_one_node_with_the_editor_role(cluster: Cluster, tmp_path: Path) -> None:

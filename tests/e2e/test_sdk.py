@@ -12,7 +12,7 @@ from disttrain_contract import labels
 from support.cli import CliResult, run_cli
 from support.harness.cluster import Cluster, job, trainer_image
 
-pytestmark = [pytest.mark.cluster, pytest.mark.timeout(600)]
+pytestmark = pytest.mark.cluster
 
 ALARMING = re.compile(r"(?i)warn|error|failed|cannot|not connected|unschedulable|WaitingForVolume|\[[WE]\d")
 STEPS = 30

@@ -9,7 +9,7 @@ import pytest
 
 from support.harness.cluster import SLOW_HANG_DETECTION, Cluster, job
 
-pytestmark = [pytest.mark.cluster, pytest.mark.timeout(600)]
+pytestmark = pytest.mark.cluster
 
 STEPS = 60
 STRATEGY = {"parallelism": {"pipeline": {"stages": 2, "schedule": "1f1b", "microbatches": 4}, "shard": "full"}}

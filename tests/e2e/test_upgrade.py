@@ -15,7 +15,7 @@ from dev.cluster.paths import REPOSITORY, current_paths
 from support.harness.cluster import SLOW_HANG_DETECTION, Cluster, create_endless_job
 from support.helm import CHART, Helm
 
-pytestmark = [pytest.mark.cluster, pytest.mark.disruptive, pytest.mark.release, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.cluster, pytest.mark.disruptive, pytest.mark.release]
 
 WAIT = ("--wait", "--timeout", "180s")
 

@@ -16,7 +16,7 @@ from dev.cluster import local
 from dev.cluster.paths import current_paths
 from support.harness.cluster import Cluster
 
-pytestmark = [pytest.mark.cluster, pytest.mark.disruptive, pytest.mark.timeout(1200)]
+pytestmark = [pytest.mark.cluster, pytest.mark.disruptive]
 
 
 def test_job_leaves_node_that_computes_nan(cluster: Cluster, tmp_path: Path) -> None:

@@ -7,7 +7,7 @@ import pytest
 from benchmarks.recovery.faults import inject_fault
 from support.harness.cluster import Cluster, job
 
-pytestmark = [pytest.mark.cluster, pytest.mark.disruptive, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.cluster, pytest.mark.disruptive]
 
 EXPECTED = {
     "kill-rank": {"class": "Signal"},

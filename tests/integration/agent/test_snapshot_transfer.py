@@ -108,7 +108,6 @@ async def test_waiting_pod_stores_snapshot_when_deleted(
     assert list(tmp_path.glob("**/snapshot-00000007-*/part+0/state"))
 
 
-@pytest.mark.timeout(180)
 async def test_restart_on_dead_mount_keeps_snapshot(
     tmp_path: Path, connected_agent: Callable[..., AgentProcess], rig: Rig
 ) -> None:
@@ -121,7 +120,6 @@ async def test_restart_on_dead_mount_keeps_snapshot(
         assert_complete(await copy_snapshot(rig))
 
 
-@pytest.mark.timeout(180)
 async def test_snapshot_is_copied_while_volume_blocks_rank(
     tmp_path: Path, connected_agent: Callable[..., AgentProcess], rig: Rig
 ) -> None:

@@ -6,8 +6,6 @@ from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
 
-import pytest
-
 from disttrain_contract.agent_protocol import AgentState
 from disttrain_contract.stall import Severity
 from support.harness.agent_process import AgentProcess, make_assignment, members, python, until
@@ -28,7 +26,6 @@ for step in itertools.count():
 """
 
 
-@pytest.mark.timeout(180)
 async def test_wait_for_volume_is_no_hang(
     tmp_path: Path, connected_agent: Callable[..., AgentProcess], rig: Rig
 ) -> None:

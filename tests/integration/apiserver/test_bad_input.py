@@ -11,7 +11,7 @@ from support.harness.apiserver import ApiServer
 from support.harness.cluster import job
 from support.harness.operator_harness import OperatorHarness
 
-pytestmark = [pytest.mark.server, pytest.mark.timeout(300)]
+pytestmark = pytest.mark.server
 
 REFUSED = {
     "an unknown field": ({"wrkers": 2}, 'unknown field "spec.wrkers"'),

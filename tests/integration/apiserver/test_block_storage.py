@@ -15,7 +15,7 @@ from support.harness.apiserver import ApiServer
 from support.harness.control_plane import create_node
 from support.harness.operator_harness import OperatorHarness
 
-pytestmark = [pytest.mark.server, pytest.mark.timeout(300)]
+pytestmark = pytest.mark.server
 
 STORAGE_CLASS = """
 apiVersion: storage.k8s.io/v1

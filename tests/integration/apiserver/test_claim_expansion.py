@@ -11,7 +11,7 @@ from disttrain_contract.agent_protocol import AgentState, Report
 from disttrain_contract.messages import CheckpointProblem, Progress
 from support.harness.operator_harness import OperatorHarness
 
-pytestmark = [pytest.mark.server, pytest.mark.timeout(200)]
+pytestmark = pytest.mark.server
 
 
 async def test_full_claim_grows_if_its_class_allows(

@@ -18,7 +18,7 @@ from support.cli import Cli, CliResult, run_cli
 from support.harness.apiserver import ApiServer
 from support.harness.control_plane import run_controllers
 
-pytestmark = [pytest.mark.server, pytest.mark.timeout(300)]
+pytestmark = pytest.mark.server
 
 IMAGE = "nowhere.invalid/trainer:dev"
 """Never pulled, because no pod is started."""

@@ -16,7 +16,7 @@ from disttrain_operator.kube.kinds import PODS
 from support.harness.apiserver import ApiServer
 from support.harness.operator_harness import OperatorHarness
 
-pytestmark = [pytest.mark.server, pytest.mark.timeout(300)]
+pytestmark = pytest.mark.server
 
 CONFLICTS = 'api_requests_total{code="409",resource="disttrainjobs",verb="update"}'
 REJECTED = 'api_requests_total{code="429",resource="pods",verb="create"}'

@@ -23,7 +23,7 @@ from disttrain_operator.kube.kinds import JOBS
 from support.harness.operator_harness import OperatorHarness
 from support.harness.operator_process import SimulatedAgent
 
-pytestmark = [pytest.mark.server, pytest.mark.timeout(300)]
+pytestmark = pytest.mark.server
 
 DIGEST = f"sha256:{'5e' * 32}"
 TRAINING = Training(script="train.py", key="call-1")

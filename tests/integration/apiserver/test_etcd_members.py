@@ -10,7 +10,7 @@ from support.harness import apiserver
 from support.harness.apiserver import ApiServer, EtcdMember
 from support.harness.operator_harness import OperatorHarness
 
-pytestmark = [pytest.mark.server, pytest.mark.timeout(300)]
+pytestmark = pytest.mark.server
 
 
 @pytest.fixture(scope="module")

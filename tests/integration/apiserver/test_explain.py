@@ -9,7 +9,7 @@ import pytest
 from support.cli import run_cli
 from support.harness.apiserver import ApiServer
 
-pytestmark = [pytest.mark.server, pytest.mark.timeout(300)]
+pytestmark = pytest.mark.server
 
 
 def job(spec: str = "", metadata: str = "name: a") -> str:

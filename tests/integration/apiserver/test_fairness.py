@@ -17,7 +17,7 @@ from disttrain_operator.telemetry.health import METRICS_CACHE_SECONDS
 from support.harness.apiserver import ApiServer
 from support.harness.operator_harness import OperatorHarness
 
-pytestmark = [pytest.mark.server, pytest.mark.timeout(600)]
+pytestmark = pytest.mark.server
 
 NEIGHBOR = "neighbor"
 

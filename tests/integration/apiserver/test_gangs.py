@@ -19,7 +19,7 @@ from support.harness.apiserver import render_rbac
 from support.harness.control_plane import create_node, run_controllers, run_scheduler
 from support.harness.operator_harness import OperatorHarness
 
-pytestmark = [pytest.mark.server, pytest.mark.timeout(600)]
+pytestmark = pytest.mark.server
 
 JOB_NAMES = ("first", "second")
 

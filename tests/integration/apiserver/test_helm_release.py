@@ -13,7 +13,7 @@ from support.documentation import QUICKSTART, ROOT, read_marked_blocks
 from support.harness import apiserver
 from support.helm import CHART, IMAGE, Helm, require_helm
 
-pytestmark = [pytest.mark.server, pytest.mark.timeout(300)]
+pytestmark = pytest.mark.server
 
 CRD = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions/disttrainjobs.disttrain.dev"
 JOBS = "/apis/disttrain.dev/v1alpha1/namespaces/default/disttrainjobs"

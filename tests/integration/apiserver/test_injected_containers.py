@@ -13,7 +13,7 @@ from disttrain_operator.kube.kinds import PODS, Raw
 from support.harness.apiserver import ApiServer
 from support.harness.operator_harness import OperatorHarness
 
-pytestmark = [pytest.mark.server, pytest.mark.timeout(300)]
+pytestmark = pytest.mark.server
 
 KIND = {"metadata": {"name": "mesh"}}
 RULE = {"apiGroups": [""], "apiVersions": ["v1"], "operations": ["CREATE"], "resources": ["pods"]}

@@ -19,7 +19,7 @@ from support.harness.apiserver import ApiServer, ServerProcess
 from support.harness.operator_harness import OperatorHarness
 from support.harness.relay import Relay
 
-pytestmark = [pytest.mark.server, pytest.mark.timeout(500)]
+pytestmark = pytest.mark.server
 
 LAG_SECONDS = 1.5
 JOB = "/apis/disttrain.dev/v1alpha1/namespaces/team/disttrainjobs?resourceVersion=0"

@@ -17,7 +17,7 @@ from support.harness.agent_process import AgentProcess, until
 from support.harness.operator_harness import OperatorHarness
 from support.harness.operator_process import OperatorProcess
 
-pytestmark = [pytest.mark.server, pytest.mark.torch, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.server, pytest.mark.torch]
 
 SCRIPT = """
 import os, pathlib, time, torch

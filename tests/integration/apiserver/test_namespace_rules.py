@@ -20,7 +20,7 @@ from support.harness.apiserver import ApiServer
 from support.harness.operator_harness import OperatorHarness
 from support.snapshots import NOW
 
-pytestmark = [pytest.mark.server, pytest.mark.timeout(300)]
+pytestmark = pytest.mark.server
 
 ADMISSION = "admissionregistration.k8s.io/v1"
 QUOTA = {"requests.cpu": "8", "limits.cpu": "8", "requests.memory": "16Gi", "limits.memory": "16Gi"}

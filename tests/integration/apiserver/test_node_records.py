@@ -18,7 +18,7 @@ from support.harness.apiserver import ApiServer, render_template
 from support.harness.control_plane import create_node, run_scheduler
 from support.harness.operator_harness import OperatorHarness
 
-pytestmark = [pytest.mark.server, pytest.mark.timeout(600)]
+pytestmark = pytest.mark.server
 
 
 @pytest.fixture(autouse=True)

@@ -22,7 +22,7 @@ from support.harness.agent_server import make_certificates
 from support.harness.operator_harness import OperatorHarness
 from support.helm import CHART, Helm
 
-pytestmark = [pytest.mark.server, pytest.mark.timeout(600)]
+pytestmark = pytest.mark.server
 
 
 async def test_running_job_learns_new_ca(

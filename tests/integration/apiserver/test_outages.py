@@ -14,7 +14,7 @@ from disttrain_operator.kube.kinds import Raw
 from support.harness.apiserver import ApiServer
 from support.harness.operator_harness import OperatorHarness
 
-pytestmark = [pytest.mark.server, pytest.mark.timeout(300)]
+pytestmark = pytest.mark.server
 
 
 def uids(pods: list[Raw]) -> set[str]:

@@ -21,7 +21,7 @@ from support.harness.operator_harness import OperatorHarness
 from support.harness.operator_process import SimulatedAgent
 from support.helm import Helm
 
-pytestmark = [pytest.mark.server, pytest.mark.timeout(300)]
+pytestmark = pytest.mark.server
 
 BLOCKS = read_marked_blocks(DOCS / "jobs.md")
 JOB = BLOCKS["pipeline-job"]

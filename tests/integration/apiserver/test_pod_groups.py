@@ -16,7 +16,7 @@ from support.harness.apiserver import BETA_MUTATING_POLICIES, ApiServer
 from support.harness.control_plane import create_node, run_scheduler
 from support.harness.operator_harness import OperatorHarness
 
-pytestmark = [pytest.mark.server, pytest.mark.release, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.server, pytest.mark.release]
 
 GATE = "--feature-gates=GenericWorkload=true"
 ONE_CPU = {"limits": {"cpu": "1", "memory": "1Gi"}}

@@ -17,7 +17,7 @@ from support.cli import run_cli
 from support.harness.apiserver import ApiServer
 from support.harness.operator_harness import OperatorHarness
 
-pytestmark = [pytest.mark.server, pytest.mark.timeout(300)]
+pytestmark = pytest.mark.server
 
 MANIFESTS = Path(__file__).parents[2] / "support" / "manifests"
 LEVEL = "pod-security.kubernetes.io/enforce"

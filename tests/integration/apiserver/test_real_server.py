@@ -23,7 +23,7 @@ from support.harness.operator_harness import OperatorHarness
 from support.harness.operator_process import SimulatedAgent
 from support.raw_objects import make_parsed_job
 
-pytestmark = [pytest.mark.server, pytest.mark.timeout(300)]
+pytestmark = pytest.mark.server
 
 
 FULL_SPEC = {

@@ -17,7 +17,7 @@ from support.harness import apiserver
 from support.harness.apiserver import REPOSITORY
 from support.harness.operator_harness import OperatorHarness
 
-pytestmark = [pytest.mark.server, pytest.mark.timeout(300)]
+pytestmark = pytest.mark.server
 
 CRD = REPOSITORY / "crds"
 

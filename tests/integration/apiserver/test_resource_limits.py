@@ -12,7 +12,7 @@ from support.harness.control_plane import create_node, run_scheduler
 from support.harness.limits import temporary_cgroup
 from support.harness.operator_harness import OperatorHarness, SimulatedAgent
 
-pytestmark = [pytest.mark.server, pytest.mark.timeout(300)]
+pytestmark = pytest.mark.server
 
 
 async def test_partly_scheduled_group_waits_for_the_rest(harness: OperatorHarness, tmp_path: Path) -> None:

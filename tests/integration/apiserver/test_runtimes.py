@@ -24,7 +24,7 @@ from support.harness.apiserver import ApiServer
 from support.harness.operator_harness import OperatorHarness
 from support.runtimes import make_runtime
 
-pytestmark = [pytest.mark.server, pytest.mark.timeout(300)]
+pytestmark = pytest.mark.server
 
 REF = {"name": "gpu"}
 GKE_PATHS = ["/home/kubernetes/bin", "/sys", "/proc/sys", "/dev/aperture_devices"]

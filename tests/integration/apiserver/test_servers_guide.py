@@ -11,7 +11,7 @@ from disttrain_operator.kube.kinds import PODS, Raw
 from support.documentation import ROOT, read_manifests
 from support.harness.operator_harness import OperatorHarness
 
-pytestmark = [pytest.mark.server, pytest.mark.timeout(300)]
+pytestmark = pytest.mark.server
 
 
 async def test_manifests_are_accepted_and_select_their_pods(harness: OperatorHarness) -> None:

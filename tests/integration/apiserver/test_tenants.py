@@ -21,7 +21,7 @@ from support.harness.operator_harness import OperatorHarness
 from support.helm import CHART, Helm
 from support.raw_objects import make_parsed_job
 
-pytestmark = [pytest.mark.server, pytest.mark.timeout(300)]
+pytestmark = pytest.mark.server
 
 Raw = dict[str, Any]
 PERMISSIONS = {

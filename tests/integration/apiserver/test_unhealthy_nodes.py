@@ -15,7 +15,7 @@ from support.harness.control_plane import create_node, run_scheduler
 from support.harness.operator_harness import OperatorHarness
 from support.harness.operator_process import SimulatedAgent
 
-pytestmark = [pytest.mark.server, pytest.mark.timeout(600)]
+pytestmark = pytest.mark.server
 
 TRAINING = Report(
     incarnation=1,

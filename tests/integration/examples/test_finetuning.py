@@ -18,7 +18,7 @@ from disttrain_contract.env import CheckpointConfig, RunConfig
 from disttrain_operator.parsing.observe_spec import parse_strategy
 from support.harness.gloo_ranks import Ranks
 
-pytestmark = [pytest.mark.torch, pytest.mark.timeout(600)]
+pytestmark = pytest.mark.torch
 
 EXAMPLES = Path(__file__).parents[3] / "examples"
 

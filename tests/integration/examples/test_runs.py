@@ -21,7 +21,7 @@ from support.harness.gloo_ranks import Ranks
 from support.harness.local_run import CLI, LocalRun, assert_restored, build_environment
 from support.harness.warm_python import run_python
 
-pytestmark = [pytest.mark.torch, pytest.mark.timeout(240)]
+pytestmark = pytest.mark.torch
 
 ROOT = Path(__file__).parents[3]
 

@@ -13,7 +13,7 @@ import pytest
 from dev.overlays import ensure_overlay
 from support.harness.local_run import SCRIPTS, build_environment
 
-pytestmark = [pytest.mark.torch, pytest.mark.timeout(400)]
+pytestmark = pytest.mark.torch
 
 
 @pytest.mark.parametrize("overlay", ["deepspeed", pytest.param("deepspeed-0.19", marks=pytest.mark.release)])

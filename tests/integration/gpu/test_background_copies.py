@@ -25,7 +25,7 @@ real_only = pytest.mark.skipif(not USES_REAL_GPUS, reason="the simulated GPU has
 def run_check(case, folder):
     command = [WORKER_PYTHON, PROGRAMS / "background_copies.py", case]
     env = build_environment(build_gpu_environment(1))
-    return run_python(command, env=env, cwd=folder, timeout=300).stdout
+    return run_python(command, env=env, cwd=folder).stdout
 
 
 @pytest.mark.parametrize(
@@ -52,7 +52,7 @@ def test_pause_is_reported(tmp_path, record_testsuite_property):
 
 
 def test_empty_cache_does_not_wait_for_peer(gpus):
-    run = gpus.run("held_copier", snapshot_steps=1, timeout=90, **ONE_POD)
+    run = gpus.run("held_copier", snapshot_steps=1, **ONE_POD)
     assert set(re.findall(r"HELD (\w+)", run.log)) == {"fetch", "write"}
     assert "recovery" not in run.status or not run.status["recovery"].get("count")
 

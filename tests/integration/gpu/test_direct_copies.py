@@ -22,4 +22,4 @@ def test_direct_copies(tmp_path):
     if not USES_REAL_GPUS:
         checks += ["host_copies_only_samples", "plain_copy_takes_over", "failed_background_copy_is_discarded"]
     env = build_environment(build_gpu_environment(1 if USES_REAL_GPUS else 2))
-    run_python([WORKER_PYTHON, PROGRAMS / "direct_copies.py", *checks], env=env, cwd=tmp_path, timeout=300)
+    run_python([WORKER_PYTHON, PROGRAMS / "direct_copies.py", *checks], env=env, cwd=tmp_path)

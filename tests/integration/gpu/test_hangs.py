@@ -11,7 +11,7 @@ from disttrain_runtime.agent.watchdog.detection import BUSY_SECONDS
 from support.gpu.jobs import list_restored_snapshots, parse_results, simulator_only
 from support.harness.local_run import ONE_POD
 
-pytestmark = [pytest.mark.torch, pytest.mark.timeout(300)]
+pytestmark = pytest.mark.torch
 
 
 def assert_recovered_from_memory(gpus, program, run, failure_class, count=1):
@@ -70,7 +70,7 @@ def test_timeout_of_script_ends_wait_for_stuck_device(gpus):
 
 @simulator_only
 def test_slow_connect_is_no_hang(gpus):
-    run = gpus.run("task", "kill", env={"SIMGPU_CONNECT_SECONDS": "35"}, timeout=240, snapshot_steps=1)
+    run = gpus.run("task", "kill", env={"SIMGPU_CONNECT_SECONDS": "35"}, snapshot_steps=1)
     assert_recovered_from_memory(gpus, "task", run, "Signal")
 
 

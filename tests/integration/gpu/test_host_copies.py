@@ -14,4 +14,4 @@ pytestmark = pytest.mark.torch
 @pytest.mark.parametrize("case", ["checksums", "snapshot", "paged", pytest.param("unpinned", marks=simulator_only)])
 def test_host_copies(case, tmp_path):
     env = build_environment(build_gpu_environment(1))
-    run_python([WORKER_PYTHON, PROGRAMS / "host_copies.py", case], env=env, cwd=tmp_path, timeout=120)
+    run_python([WORKER_PYTHON, PROGRAMS / "host_copies.py", case], env=env, cwd=tmp_path)

@@ -13,7 +13,7 @@ from support.cases import skip_unless_ci
 from support.gpu.jobs import PROGRAMS, build_gpu_environment, parse_results, simulator_only
 from support.harness.local_run import LocalRun, build_environment
 
-pytestmark = [pytest.mark.torch, pytest.mark.timeout(400)]
+pytestmark = pytest.mark.torch
 
 
 def with_node_faults(env, folder, faults):

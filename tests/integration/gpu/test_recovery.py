@@ -74,16 +74,13 @@ def test_shrinking_and_growing_keeps_result(gpus):
     assert float(actual.split()[-1]) == pytest.approx(float(expected.split()[-1]), rel=1e-4)
 
 
-@pytest.mark.timeout(400)
 def test_fault_in_each_phase_keeps_result(gpus):
     """The program also keeps a moving average, which must return to its device."""
     faults = ["kill-rank-zero:0:7", "kill-in-validation:1:15", "freeze:1:39"]
     if not USES_REAL_GPUS:
         faults += ["kill-in-collective:0:23", "kill-in-validation-collective:1:30"]
     recovery = {"budget": {"failures": len(faults)}}
-    run = gpus.run(
-        "own_loop", " ".join(["average", *faults]), timeout=300, recovery=recovery, snapshot_steps=4, **ONE_POD
-    )
+    run = gpus.run("own_loop", " ".join(["average", *faults]), recovery=recovery, snapshot_steps=4, **ONE_POD)
     undisturbed = gpus.run_undisturbed("own_loop", "average")
     assert parse_results(run.log) == parse_results(undisturbed)
     assert parse_evaluations(run.log) == parse_evaluations(undisturbed)

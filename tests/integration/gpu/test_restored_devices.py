@@ -24,7 +24,7 @@ def test_state_of_one_process(tmp_path):
     if not USES_REAL_GPUS:
         checks += ["other_streams_are_awaited", "posted_receive_does_not_block"]
     env = build_environment(build_gpu_environment(2))
-    run_python([WORKER_PYTHON, PROGRAMS / "restored_devices.py", *checks], env=env, cwd=tmp_path, timeout=300)
+    run_python([WORKER_PYTHON, PROGRAMS / "restored_devices.py", *checks], env=env, cwd=tmp_path)
 
 
 @pytest.mark.parametrize("layout", ["split", "second"])

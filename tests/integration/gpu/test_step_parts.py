@@ -8,7 +8,7 @@ from support.gpu.jobs import DEVICE_TYPE, PROGRAMS, build_gpu_environment
 from support.harness.local_run import WORKER_PYTHON, build_environment
 from support.harness.warm_python import run_python
 
-pytestmark = [pytest.mark.torch, pytest.mark.timeout(400)]
+pytestmark = pytest.mark.torch
 
 
 @pytest.mark.parametrize("device", ["cpu", DEVICE_TYPE])

@@ -5,7 +5,7 @@ from __future__ import annotations
 import subprocess
 from pathlib import Path
 
-from support.harness.local_run import CLI, build_environment
+from support.harness.local_run import CLI, WAIT_SECONDS, build_environment
 
 SCRIPT = """
 import os, pathlib, sys
@@ -23,7 +23,9 @@ def test_cluster_options_and_resume(tmp_path: Path) -> None:
     def run(*more: str) -> subprocess.CompletedProcess[str]:
         command = [*CLI, "run", "--local", *options.split(), "-n", "team", *more, "--", "python", "train.py", str(data)]
         environment = build_environment({"TOKEN": "mine"})
-        return subprocess.run(command, cwd=tmp_path, env=environment, capture_output=True, text=True, timeout=120)
+        return subprocess.run(
+            command, cwd=tmp_path, env=environment, capture_output=True, text=True, timeout=WAIT_SECONDS
+        )
 
     first = run("--name", "first")
     assert first.returncode == 0 and "token mine data [] resumed False" in first.stdout, first.stderr

@@ -11,7 +11,7 @@ from support.harness.local_run import (
     build_environment,
 )
 
-pytestmark = [pytest.mark.torch, pytest.mark.timeout(900)]
+pytestmark = pytest.mark.torch
 
 CLIENTS = SCRIPTS / "clients"
 

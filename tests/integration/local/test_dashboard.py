@@ -16,7 +16,7 @@ from support.harness.dashboard import (
 )
 from support.harness.local_run import LocalRun
 
-pytestmark = [pytest.mark.torch, pytest.mark.timeout(900)]
+pytestmark = pytest.mark.torch
 
 
 def test_page_shows_failures_live_and_after_the_end(tmp_path: Path) -> None:

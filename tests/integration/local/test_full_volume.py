@@ -11,7 +11,7 @@ import pytest
 
 from support.harness.local_run import SCRIPTS, LocalRun
 
-pytestmark = [pytest.mark.torch, pytest.mark.timeout(300)]
+pytestmark = pytest.mark.torch
 
 
 @contextmanager

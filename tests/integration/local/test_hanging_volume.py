@@ -16,7 +16,7 @@ from disttrain_runtime.system.procfs import read_stat_fields
 from support.harness.hanging_disk import HangingDisk
 from support.harness.local_run import LocalRun, Raw, assert_restored, find_warning, reference_digests, with_fault
 
-pytestmark = [pytest.mark.torch, pytest.mark.timeout(600)]
+pytestmark = pytest.mark.torch
 
 NO_PERIODIC_SAVE = {"everySteps": 1000}
 """A save that began just before the warning would make the restart wait."""

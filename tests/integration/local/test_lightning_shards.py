@@ -11,7 +11,7 @@ from disttrain.sdk.errors import BadInput
 from disttrain.sdk.export import FolderSource, export_model
 from support.harness.local_run import OUT, SCRIPTS, LocalRun, assert_restored, reference_digests
 
-pytestmark = [pytest.mark.torch, pytest.mark.timeout(400)]
+pytestmark = pytest.mark.torch
 SCRIPT = SCRIPTS / "sharded_lightning.py"
 
 

@@ -9,7 +9,7 @@ import pytest
 
 from support.harness.local_run import ONE_POD, SCRIPTS, LocalRun, find_warning
 
-pytestmark = [pytest.mark.torch, pytest.mark.timeout(900)]
+pytestmark = pytest.mark.torch
 
 CLIENTS = SCRIPTS / "clients"
 

@@ -32,9 +32,9 @@ def run_job(folder, script, case, faults="", *, env=None, **spec):
     spec = {"workers": 1, "processesPerWorker": 2, "checkpoint": {"everySteps": 5}, **spec}
     with LocalRun(folder, command, env={**(env or {}), "FAULTS": faults}, **spec) as run:
         if "pod@" in faults:
-            run.wait_for_log("waiting for the loss of the pod", timeout=240)
+            run.wait_for_log("waiting for the loss of the pod")
             run.kill_worker(0)
-        return run.wait(timeout=300), run.digests
+        return run.wait(), run.digests
 
 
 def run_exactly(folder, script, case, faults="", *, repeated_steps=0, env=None, **spec):

@@ -8,7 +8,7 @@ import pytest
 
 from support.harness.local_run import SCRIPTS, LocalRun, assert_restored, reference_digests
 
-pytestmark = [pytest.mark.torch, pytest.mark.timeout(600)]
+pytestmark = pytest.mark.torch
 SCRIPT = "loop_with_dead_mount.py"
 
 

@@ -28,7 +28,6 @@ def test_kills_in_and_after_the_block(tmp_path: Path) -> None:
 
 
 @pytest.mark.release
-@pytest.mark.timeout(1200)
 @pytest.mark.parametrize("library", LIBRARIES)
 def test_library_example_survives_kill_and_stop(tmp_path: Path, library: str) -> None:
     outcome = run_example(library, tmp_path)

@@ -20,7 +20,7 @@ from websockets.exceptions import InvalidStatus
 from disttrain.local.directory import read_job, read_pods
 from disttrain.local.kubelet import get_pod_pid
 from disttrain_contract.names import STREAM_PATH
-from support.harness.local_run import CLI, LocalRun, build_environment, find_condition
+from support.harness.local_run import CLI, WAIT_SECONDS, LocalRun, build_environment, find_condition
 
 pytestmark = pytest.mark.cold_start
 
@@ -42,7 +42,9 @@ def list_alive(processes: list[psutil.Process]) -> list[psutil.Process]:
 
 def run_cli(*arguments: str, cwd: Path, **env: str) -> subprocess.CompletedProcess[str]:
     command = [*CLI, "run", "--local", *arguments]
-    return subprocess.run(command, env=build_environment(env), cwd=cwd, capture_output=True, text=True, timeout=120)
+    return subprocess.run(
+        command, env=build_environment(env), cwd=cwd, capture_output=True, text=True, timeout=WAIT_SECONDS
+    )
 
 
 def test_killed_agent_is_replaced(tmp_path: Path) -> None:

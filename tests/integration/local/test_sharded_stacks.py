@@ -18,7 +18,7 @@ from support.harness.local_run import (
     with_fault,
 )
 
-pytestmark = [pytest.mark.torch, pytest.mark.timeout(400)]
+pytestmark = pytest.mark.torch
 ENGINE = "DeepSpeedEngine"
 
 

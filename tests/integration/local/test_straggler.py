@@ -6,7 +6,7 @@ import pytest
 
 from support.harness.local_run import SCRIPTS, LocalRun, find_warning, reference_digests
 
-pytestmark = [pytest.mark.torch, pytest.mark.timeout(900)]
+pytestmark = pytest.mark.torch
 
 
 def test_slow_pod_is_replaced(tmp_path):

@@ -13,13 +13,13 @@ import pytest
 from support.harness.local_run import CLI, ROOT, SCRIPTS, build_environment
 from support.harness.warm_python import run_python
 
-pytestmark = [pytest.mark.torch, pytest.mark.timeout(900)]
+pytestmark = pytest.mark.torch
 
 METHODS = {"kill-rank": "Memory", "kill-all": "Checkpoint", "kill-rank-0": "Memory"}
 
 
 def run_verify(directory: Path, *arguments: str, code: int) -> subprocess.CompletedProcess[str]:
-    command = [*CLI, "verify", "--local", "--timeout=200", *arguments]
+    command = [*CLI, "verify", "--local", "--timeout=600", *arguments]
     scripts = [directory / word for word in arguments]
     return run_python(command, cwd=directory, env=build_environment(), scripts=scripts, timeout=900, code=code)
 

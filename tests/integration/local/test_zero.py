@@ -21,7 +21,7 @@ from support.harness.local_run import (
     reference_digests,
 )
 
-pytestmark = [pytest.mark.torch, pytest.mark.timeout(500)]
+pytestmark = pytest.mark.torch
 
 
 def add_overlays(names: str) -> dict[str, str]:
@@ -37,7 +37,7 @@ def with_pauses(steps: str, line: str) -> list[str]:
 
 def wait_for_pause(run: LocalRun, step: int) -> Path:
     marker = run.job_dir / f"pause-{step}"
-    run.wait_until(marker.exists, timeout=200)
+    run.wait_until(marker.exists)
     run.wait_until(lambda: run.status.get("state") == "Running")
     return marker
 

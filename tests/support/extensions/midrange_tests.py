@@ -13,7 +13,7 @@ from support.harness.gloo_group import run_on_ranks
 from support.scenarios import jobs
 from support.scenarios.meshes import MeshCase, ReferenceTrainer, train_case
 
-pytestmark = [pytest.mark.torch, pytest.mark.timeout(120)]
+pytestmark = pytest.mark.torch
 
 PLANS = {
     "replicated": Parallelism(),

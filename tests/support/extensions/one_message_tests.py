@@ -15,7 +15,7 @@ from support.harness.gloo_group import run_on_ranks
 from support.scenarios import jobs
 from support.scenarios.meshes import MeshCase, train_case, train_reference
 
-pytestmark = [pytest.mark.torch, pytest.mark.timeout(120)]
+pytestmark = pytest.mark.torch
 
 ONE_MESSAGE = Synchronization(method="oneMessage")
 PLANS = {

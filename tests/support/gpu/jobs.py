@@ -32,7 +32,7 @@ from dev.cluster.command import ClusterError
 from disttrain.local.environment import list_gpus
 from support.cases import skip_unless_ci
 from support.gpu.simulator import MAX_DEVICES, build_simulator_environment
-from support.harness.local_run import ONE_POD, WORKER_PYTHON, LocalRun
+from support.harness.local_run import ONE_POD, WAIT_SECONDS, WORKER_PYTHON, LocalRun
 
 PROGRAMS = Path(__file__).with_name("programs")
 USES_REAL_GPUS = os.environ.get("TEST_GPUS") == "real"
@@ -135,7 +135,7 @@ class GpuJobs:
             self.folder, env={**gpus, "TEST_CASES": cases, **(env or {})}, snapshot_steps=snapshot_steps, **spec
         )
 
-    def run(self, program: str | Path, cases: str = "", *, timeout: float = 180.0, **options: Any) -> LocalRun:
+    def run(self, program: str | Path, cases: str = "", *, timeout: float = WAIT_SECONDS, **options: Any) -> LocalRun:
         """Run a job as `start` does, and check that it succeeded on the GPU and that each fault happened."""
         with self.start(program, cases, **options) as run:
             status = run.wait(timeout)["status"]

@@ -45,7 +45,7 @@ API_PATHS = {
     "resourcequota": "/api/v1/namespaces/{namespace}/resourcequotas",
     "service": "/api/v1/namespaces/{namespace}/services",
 }
-WAIT_SECONDS = 300
+WAIT_SECONDS = 600
 """The default limit of a wait, which only a failing test reaches.
 
 Pods without a CPU request get little time beside the local tests. Their first import of torch has taken 82 s.

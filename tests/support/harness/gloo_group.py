@@ -17,7 +17,7 @@ Scenario = Callable[..., Any]
 
 `join_group()` returns a group and its sockets, and can be called again after the previous group was left.
 """
-_SCENARIO_SECONDS = 540.0
+_SCENARIO_SECONDS = 1100.0
 """One scenario may train a whole table of models, which takes minutes on a slow machine."""
 _MAX_RANKS = 8
 _MAX_SCENARIOS = 8

@@ -42,7 +42,7 @@ ONE_POD = {"workers": 1, "processesPerWorker": 2}
 CLI = (sys.executable, "-m", "disttrain.cli.main")
 WORKER_PYTHON = os.environ.get("TEST_WORKER_PYTHON", sys.executable)
 """The oldest torch has no build for the Python of the CLI, so its tests select another interpreter for the ranks."""
-WAIT_SECONDS = 360.0
+WAIT_SECONDS = 900.0
 """Ends a test that hangs. On a slow and busy machine, each new pod needs a minute to import a framework."""
 _FINAL_LINE = re.compile(r"final rank=(\d+) world=\d+ step=\d+ digest=(\w+)")
 

@@ -113,7 +113,7 @@ def start_python(
 
 
 def run_python(
-    argv: Sequence[str], *, timeout: float, code: int = 0, **options: Any
+    argv: Sequence[str], *, timeout: float = 900.0, code: int = 0, **options: Any
 ) -> subprocess.CompletedProcess[str]:
     """Run a command as `start_python` does, and assert that it exits with `code`."""
     with tempfile.TemporaryFile("a+") as stdout, tempfile.TemporaryFile("a+") as stderr:

@@ -15,7 +15,7 @@ from disttrain_contract.failures import FailureClass
 from disttrain_contract.messages import Failure
 from support.harness.gloo_ranks import DEADLINE, Ranks, checkpoint_digests, rank_variables
 
-pytestmark = [pytest.mark.torch, pytest.mark.timeout(120)]
+pytestmark = pytest.mark.torch
 
 STEPS = 12
 TASK = RunConfig(

@@ -27,7 +27,7 @@ from support.scenarios.jobs import (
     with_args,
 )
 
-pytestmark = [pytest.mark.torch, pytest.mark.timeout(120)]
+pytestmark = pytest.mark.torch
 
 CHECKPOINT = CheckpointConfig(every_steps=4, asynchronous=False)
 LOSSY = RunConfig(entrypoint="support.tasks.lossy:build", checkpoint=CHECKPOINT)

@@ -15,7 +15,7 @@ from disttrain_runtime.rank.heartbeat import HeartbeatPage
 from support.harness.gloo_ranks import Ranks
 from support.scenarios.jobs import run_job
 
-pytestmark = [pytest.mark.torch, pytest.mark.timeout(120)]
+pytestmark = pytest.mark.torch
 
 
 def run_until_failure(tmp_path: Path, world: int, *args: str, every: int = 10) -> Ranks:

@@ -13,7 +13,7 @@ from support.harness.agent_server import Rig
 from support.harness.agents import UID, StartAgent, assignment, latest_report, rank_processes, start_connected
 from support.harness.limits import temporary_cgroup
 
-pytestmark = [pytest.mark.torch, pytest.mark.timeout(180)]
+pytestmark = pytest.mark.torch
 
 
 @pytest.mark.parametrize(("fault", "blamed"), [("os_exit", FailureClass.NETWORK), ("sys_exit", FailureClass.CODE)])

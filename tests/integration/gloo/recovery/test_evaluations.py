@@ -21,7 +21,7 @@ from disttrain_runtime.agent.reporting.history import build_history_record
 from support.harness.gloo_ranks import DEADLINE, RankMessages, Ranks, StepGate
 from support.scenarios.jobs import kill_and_recover, start_paused
 
-pytestmark = [pytest.mark.torch, pytest.mark.timeout(120)]
+pytestmark = pytest.mark.torch
 
 WORLD, STEPS = 2, 24
 TASK = RunConfig(

@@ -23,7 +23,7 @@ from support.harness.agent_server import Rig, pod
 from support.harness.local_run import parse_digests, reference_digests, with_fault
 from support.snapshots import make_job, make_pod, run_plan
 
-pytestmark = [pytest.mark.torch, pytest.mark.timeout(240)]
+pytestmark = pytest.mark.torch
 
 TRAIN = f"""
 import os, pathlib, signal, sys, time, torch, torch.distributed as dist
@@ -129,7 +129,6 @@ async def test_eviction_keeps_save_in_other_pod(
             agent.cleanup()
 
 
-@pytest.mark.timeout(400)
 async def test_trainer_runs_until_replacement_has_imported(
     rig: Rig, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

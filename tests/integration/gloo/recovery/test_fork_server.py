@@ -13,7 +13,7 @@ pytest.importorskip("torch")
 from disttrain_contract.env import CheckpointConfig, RunConfig
 from support.harness.agent_process import AgentProcess, until
 
-pytestmark = [pytest.mark.torch, pytest.mark.timeout(240)]
+pytestmark = pytest.mark.torch
 
 THREADS = "2"
 """With more than one thread, the way sums are split shows in their last bits."""

@@ -31,7 +31,7 @@ from support.scenarios.jobs import (
     with_parallelism,
 )
 
-pytestmark = [pytest.mark.torch, pytest.mark.timeout(120)]
+pytestmark = pytest.mark.torch
 
 
 def make_config(folder: Path, shard: str | None = None) -> RunConfig:

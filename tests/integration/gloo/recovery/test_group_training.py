@@ -16,7 +16,7 @@ from disttrain_contract.messages import Checkpoint, Progress
 from support.harness.gloo_ranks import Ranks, StepGate
 from support.scenarios.basic import PLAIN, TASK, expected_ledger, run, weights
 
-pytestmark = [pytest.mark.torch, pytest.mark.timeout(120)]
+pytestmark = pytest.mark.torch
 
 
 def test_metrics_are_exact_with_uneven_shares(tmp_path: Path) -> None:

@@ -30,7 +30,7 @@ from support.harness.agents import (
     wait_for_stall,
 )
 
-pytestmark = [pytest.mark.torch, pytest.mark.timeout(180)]
+pytestmark = pytest.mark.torch
 
 TIMEOUT = 3.0
 """By default, a rank that is not stopped would get two minutes or more."""

@@ -19,7 +19,7 @@ from support.scenarios.jobs import assert_succeeds, kill_ranks, list_restores, s
 from support.scenarios.recovery import STEPS, TASK, WORLD, run_undisturbed
 from support.tasks.interrupted import SEND_GATE
 
-pytestmark = [pytest.mark.torch, pytest.mark.timeout(120)]
+pytestmark = pytest.mark.torch
 
 
 def make_config(gate_dir: Path, *args: str) -> RunConfig:

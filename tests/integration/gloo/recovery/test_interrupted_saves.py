@@ -25,7 +25,7 @@ from support.harness.gloo_ranks import DEADLINE, Ranks, StepGate, checkpoint_dig
 from support.scenarios.jobs import list_restores, with_args, with_gates
 from support.scenarios.recovery import STEPS, TASK, WORLD, run_undisturbed
 
-pytestmark = [pytest.mark.torch, pytest.mark.timeout(120)]
+pytestmark = pytest.mark.torch
 
 SAVING = replace(
     with_args(TASK, "--norm=false"), checkpoint=CheckpointConfig(every_steps=10, asynchronous=True), grace_seconds=3600

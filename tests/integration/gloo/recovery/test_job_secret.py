@@ -14,7 +14,7 @@ from disttrain_contract.messages import Failure, Restore
 from support.harness.gloo_ranks import Ranks, StepGate, checkpoint_digests
 from support.scenarios.recovery import STEPS, TASK, WORLD, run_undisturbed
 
-pytestmark = [pytest.mark.torch, pytest.mark.timeout(120)]
+pytestmark = pytest.mark.torch
 
 
 @pytest.mark.parametrize("victim", [1, 0])

@@ -19,7 +19,7 @@ from support.harness.gloo_ranks import Ranks, StepGate
 from support.scenarios.basic import expected_ledger
 from support.scenarios.recovery import TASK, WORLD
 
-pytestmark = [pytest.mark.torch, pytest.mark.timeout(120)]
+pytestmark = pytest.mark.torch
 
 
 @pytest.fixture

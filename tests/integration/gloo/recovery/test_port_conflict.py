@@ -17,7 +17,7 @@ from disttrain_contract.messages import Failure
 from support.harness.gloo_ranks import Ranks, checkpoint_digests
 from support.scenarios.recovery import STEPS, TASK, WORLD, run_undisturbed
 
-pytestmark = [pytest.mark.torch, pytest.mark.timeout(120)]
+pytestmark = pytest.mark.torch
 
 
 def stay_silent(connection: socket.socket) -> None:

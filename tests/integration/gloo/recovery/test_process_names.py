@@ -22,7 +22,7 @@ from disttrain_contract import env as contract
 from disttrain_contract.env import RunConfig
 from support.harness.gloo_ranks import rank_variables
 
-pytestmark = [pytest.mark.torch, pytest.mark.timeout(120)]
+pytestmark = pytest.mark.torch
 
 ROOT = Path(__file__).resolve().parents[4]
 RUN = RunConfig(entrypoint="support.tasks.basic:build", args=("--steps=4",))

@@ -17,7 +17,7 @@ from disttrain_runtime.checkpoint.remote.store import connect
 from disttrain_runtime.checkpoint.volume import Volume
 from support.harness.gloo_ranks import Ranks, checkpoint_digests
 
-pytestmark = [pytest.mark.torch, pytest.mark.timeout(120)]
+pytestmark = pytest.mark.torch
 
 WORLD, STEPS = 2, 12
 

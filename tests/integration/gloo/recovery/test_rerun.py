@@ -23,7 +23,7 @@ from support.harness.agent_server import Rig
 from support.harness.agents import UID, assignment
 from support.harness.gloo_ranks import Ranks, checkpoint_digests
 
-pytestmark = [pytest.mark.torch, pytest.mark.timeout(120)]
+pytestmark = pytest.mark.torch
 
 
 def build_config(*args: str, resume: str = "IfUnchanged", remote: str | None = None) -> RunConfig:

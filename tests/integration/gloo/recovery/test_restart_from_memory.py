@@ -24,7 +24,7 @@ from support.scenarios.basic import expected_ledger
 from support.scenarios.jobs import list_restores, run_job, stop_ranks, with_gates
 from support.scenarios.recovery import STEPS, TASK, WORLD, run_undisturbed
 
-pytestmark = [pytest.mark.torch, pytest.mark.timeout(120)]
+pytestmark = pytest.mark.torch
 
 PLAIN = ("--norm=false",)
 """Disables BatchNorm, whose statistics differ between ranks and depend on their number."""

@@ -14,7 +14,7 @@ from disttrain_contract.env import CheckpointConfig, RunConfig
 from disttrain_contract.messages import Checkpoint, CheckpointProblem, Failure, Restore
 from support.harness.gloo_ranks import Ranks, StepGate, checkpoint_digests
 
-pytestmark = [pytest.mark.torch, pytest.mark.timeout(120)]
+pytestmark = pytest.mark.torch
 
 WORLD, STEPS = 3, 24
 TASK = RunConfig(

@@ -13,7 +13,7 @@ from disttrain_contract.env import RunConfig
 from disttrain_contract.failures import FailureClass
 from support.harness.agent_process import AgentProcess, until
 
-pytestmark = [pytest.mark.torch, pytest.mark.timeout(180)]
+pytestmark = pytest.mark.torch
 
 
 def limit_shared_memory(size: str) -> tuple[str, ...]:

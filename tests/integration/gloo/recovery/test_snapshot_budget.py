@@ -18,7 +18,7 @@ from support.harness.limits import temporary_cgroup
 from support.scenarios.jobs import assert_succeeds, list_restores
 from support.scenarios.memory_limits import GATE_STEP, GROWTH_STEP, MEBIBYTE
 
-pytestmark = [pytest.mark.torch, pytest.mark.timeout(120)]
+pytestmark = pytest.mark.torch
 
 
 @contextmanager

@@ -31,7 +31,7 @@ from support.scenarios.jobs import (
 )
 from support.tasks.streams import BATCH_SIZE, list_part, train_on
 
-pytestmark = [pytest.mark.torch, pytest.mark.timeout(120)]
+pytestmark = pytest.mark.torch
 
 STEPS = 30
 

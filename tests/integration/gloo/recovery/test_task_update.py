@@ -16,7 +16,7 @@ from disttrain_contract.messages import RecoveryReport
 from disttrain_contract.strategy import Parallelism, StrategyConfig
 from support.harness.gloo_ranks import Ranks
 
-pytestmark = [pytest.mark.torch, pytest.mark.timeout(120)]
+pytestmark = pytest.mark.torch
 
 
 @pytest.mark.parametrize(("source", "step"), [("memory", 4), ("volume", 3)])

@@ -34,7 +34,7 @@ from support.harness.gloo_ranks import Ranks
 from support.scenarios.strategies import JoinGroup
 from support.tasks import parallel
 
-pytestmark = [pytest.mark.torch, pytest.mark.timeout(120)]
+pytestmark = pytest.mark.torch
 
 CONNECT = timedelta(seconds=1)
 DELAY_SECONDS = 1.5

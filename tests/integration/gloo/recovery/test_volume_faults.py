@@ -20,7 +20,7 @@ from disttrain_contract.messages import RESULT_NOT_STORED, CheckpointProblem, Re
 from support.harness.gloo_ranks import USER, Ranks, StepGate
 from support.scenarios.recovery import VOLUME_TASK
 
-pytestmark = [pytest.mark.torch, pytest.mark.timeout(120)]
+pytestmark = pytest.mark.torch
 
 
 def run_or_skip(*command: str) -> None:

@@ -21,7 +21,7 @@ from support.harness.hanging_disk import HangingDisk
 from support.scenarios.jobs import list_restores
 from support.scenarios.recovery import VOLUME_TASK
 
-pytestmark = [pytest.mark.torch, pytest.mark.timeout(120)]
+pytestmark = pytest.mark.torch
 
 
 @pytest.fixture

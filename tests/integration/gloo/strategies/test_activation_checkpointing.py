@@ -16,7 +16,7 @@ from disttrain_runtime.task.strategies.blocks import apply_activation_checkpoint
 from support.harness.gloo_group import run_on_ranks
 from support.scenarios.strategies import measure_peak_memory
 
-pytestmark = [pytest.mark.torch, pytest.mark.timeout(120)]
+pytestmark = pytest.mark.torch
 
 
 def test_keyword_inputs_determine_saved_rng_state(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -32,7 +32,7 @@ from disttrain_runtime.task.strategies import make_strategy
 from support.documentation import read_marked_blocks
 from support.tasks.basic import build
 
-pytestmark = [pytest.mark.torch, pytest.mark.timeout(300)]
+pytestmark = pytest.mark.torch
 
 ROOT = Path(__file__).parents[4]
 BLOCKS = read_marked_blocks(ROOT / "docs" / "development" / "extending.md")

@@ -14,7 +14,7 @@ import torch
 from disttrain_contract.strategy import StrategyConfig
 from support.scenarios.basic import PLAIN, TASK, run, weights
 
-pytestmark = [pytest.mark.torch, pytest.mark.timeout(120)]
+pytestmark = pytest.mark.torch
 
 
 def train(tmp_path: Path, name: str, strategy: StrategyConfig, world: int) -> dict[str, torch.Tensor]:

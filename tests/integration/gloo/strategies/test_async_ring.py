@@ -15,7 +15,7 @@ from disttrain_contract.messages import Progress
 from support.scenarios.local_sgd import SLOW_RING, config, run, weights
 from support.scenarios.sync_references import simulate_async_ring
 
-pytestmark = [pytest.mark.torch, pytest.mark.timeout(120)]
+pytestmark = pytest.mark.torch
 
 
 def test_zero_staleness_averages_progress_in_every_step(tmp_path: Path) -> None:

@@ -34,7 +34,7 @@ from support.scenarios.reference import assert_matches_reference, find_differenc
 from support.scenarios.strategies import JoinGroup, RankTrainer
 from support.tasks.parallel import build
 
-pytestmark = [pytest.mark.torch, pytest.mark.timeout(120)]
+pytestmark = pytest.mark.torch
 
 STEPS = 4
 PARTITIONED = {

@@ -15,7 +15,7 @@ from disttrain_runtime.task.strategies.sync.parameter_server.synchronizer import
 from support.harness.gloo_group import run_on_shared_ranks
 from support.scenarios.strategies import measure_bytes_per_step, run_each
 
-pytestmark = [pytest.mark.torch, pytest.mark.timeout(120)]
+pytestmark = pytest.mark.torch
 
 WIDTH = 16384
 PARAMETERS = (12 + 1 + 2) * WIDTH

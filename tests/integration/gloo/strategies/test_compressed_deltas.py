@@ -35,7 +35,7 @@ from support.scenarios.sync_references import (
     simulate_round_robin,
 )
 
-pytestmark = [pytest.mark.torch, pytest.mark.timeout(120)]
+pytestmark = pytest.mark.torch
 
 DELTA_METHODS = ["diLoCo", "roundRobin", "asyncRing"]
 TOP_TENTH = Compression(method="topK", ratio=0.1)

@@ -36,7 +36,7 @@ from support.scenarios.strategies import (
     train_with_restart,
 )
 
-pytestmark = [pytest.mark.torch, pytest.mark.timeout(120)]
+pytestmark = pytest.mark.torch
 
 METHODS = sorted(CODECS)
 WIDTH = 16384

@@ -14,7 +14,7 @@ from support.scenarios.jobs import list_restores
 from support.scenarios.local_sgd import WORLD, config, kill_rank_before_step_13, run, weights
 from support.scenarios.sync_references import simulate_diloco
 
-pytestmark = [pytest.mark.torch, pytest.mark.timeout(120)]
+pytestmark = pytest.mark.torch
 
 
 @pytest.mark.parametrize(

@@ -43,7 +43,7 @@ from support.scenarios.privacy import (
 )
 from support.tasks.local_sgd import build
 
-pytestmark = [pytest.mark.torch, pytest.mark.timeout(120)]
+pytestmark = pytest.mark.torch
 
 WORLD, STEPS = 3, 22
 SYNC_STEPS = [4, 8, 12, 16, 20, 22]

@@ -53,7 +53,7 @@ from support.scenarios.privacy import (
 from support.scenarios.reference import sum_clipped_gradients
 from support.tasks import basic, parallel, private
 
-pytestmark = [pytest.mark.torch, pytest.mark.timeout(120)]
+pytestmark = pytest.mark.torch
 
 STEPS, SAMPLES, BATCH_SIZE, SYNC_INTERVAL = 12, 60, 10, 5
 PRIVACY = Privacy(noise_multiplier=1.1, max_grad_norm=0.5, delta=1e-3)

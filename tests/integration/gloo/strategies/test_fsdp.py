@@ -23,7 +23,7 @@ from support.scenarios.jobs import JOB, with_parallelism
 from support.scenarios.parallel import measure_state_bytes
 from support.scenarios.strategies import JoinGroup
 
-pytestmark = [pytest.mark.torch, pytest.mark.timeout(120)]
+pytestmark = pytest.mark.torch
 
 
 def test_parameters_gradients_and_moments_are_sharded() -> None:

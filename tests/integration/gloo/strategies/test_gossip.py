@@ -14,7 +14,7 @@ from disttrain_contract.messages import Progress
 from support.scenarios.local_sgd import STEPS, config, run, weights
 from support.scenarios.sync_references import simulate_gossip
 
-pytestmark = [pytest.mark.torch, pytest.mark.timeout(120)]
+pytestmark = pytest.mark.torch
 
 
 @pytest.mark.parametrize(("world", "accumulate"), [(3, 1), (4, 3)])

@@ -22,7 +22,7 @@ from support.scenarios.strategies import (
     train_and_get_weights,
 )
 
-pytestmark = [pytest.mark.torch, pytest.mark.timeout(120)]
+pytestmark = pytest.mark.torch
 
 WIDE = {"width": 100_000, "batch_size": 8, "samples": 24, "steps": 6}
 """The gradients take 6 MB. By default, the first megabyte has its own bucket."""

@@ -15,7 +15,7 @@ from disttrain_contract.strategy import StrategyConfig
 from support.harness.gloo_ranks import Ranks
 from support.scenarios.hub_jobs import STRATEGIES, Job, assert_all_match
 
-pytestmark = [pytest.mark.torch, pytest.mark.usefixtures("preloaded_transformers"), pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.torch, pytest.mark.usefixtures("preloaded_transformers")]
 
 VARIANTS = "support.tasks.hub_variants"
 

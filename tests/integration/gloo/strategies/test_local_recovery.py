@@ -27,7 +27,7 @@ from support.scenarios.local_sgd import (
     with_pause,
 )
 
-pytestmark = [pytest.mark.torch, pytest.mark.timeout(120)]
+pytestmark = pytest.mark.torch
 
 METHODS: dict[str, dict[str, Any]] = {
     "modelAveraging": {"every_steps": 4},

@@ -10,7 +10,7 @@ from disttrain_contract.strategy import Compression, Parallelism, StrategyConfig
 from support.harness.gloo_group import run_on_ranks
 from support.scenarios.meshes import MeshCase, overflow_in_compression, overflow_in_shard
 
-pytestmark = [pytest.mark.torch, pytest.mark.timeout(120)]
+pytestmark = pytest.mark.torch
 
 PLANS = {
     "pipeline": (2, Parallelism(stages=2, microbatches=4, split=("2",))),

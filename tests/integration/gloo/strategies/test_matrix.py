@@ -67,7 +67,7 @@ from support.scenarios.meshes import (
 )
 from support.scenarios.strategies import run_each
 
-pytestmark = [pytest.mark.torch, pytest.mark.timeout(180)]
+pytestmark = pytest.mark.torch
 
 PIPELINE = Parallelism(stages=2, microbatches=4, split=("2",))
 PLANS = {

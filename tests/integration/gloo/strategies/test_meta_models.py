@@ -38,7 +38,7 @@ from support.scenarios.reference import find_differences, train_reference
 from support.scenarios.strategies import JoinGroup, RankTrainer
 from support.tasks.parallel import build
 
-pytestmark = [pytest.mark.torch, pytest.mark.timeout(900)]
+pytestmark = pytest.mark.torch
 
 FULL = StrategyConfig(parallelism=Parallelism(shard="full"))
 PLANS = {

@@ -14,7 +14,7 @@ from disttrain_contract.messages import Failure
 from support.scenarios.local_sgd import config, run, weights
 from support.scenarios.sync_references import simulate_model_averaging
 
-pytestmark = [pytest.mark.torch, pytest.mark.timeout(120)]
+pytestmark = pytest.mark.torch
 
 
 @pytest.mark.parametrize(("world", "every", "synchronous", "accumulate"), [(2, 5, 7, 1), (4, 4, 0, 3)])

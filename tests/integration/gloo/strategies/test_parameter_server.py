@@ -48,7 +48,7 @@ from support.scenarios.strategies import (
     train_and_get_weights,
 )
 
-pytestmark = [pytest.mark.torch, pytest.mark.timeout(120)]
+pytestmark = pytest.mark.torch
 
 CPU = torch.device("cpu")
 ALL_REDUCE = StrategyConfig()

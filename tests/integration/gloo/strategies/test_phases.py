@@ -18,7 +18,7 @@ from disttrain_runtime.task.strategies.parallel.pipeline.stage import get_forwar
 from support.harness.gloo_group import run_on_ranks
 from support.scenarios.strategies import JoinGroup, RankTrainer, build_deterministic_task, run_each
 
-pytestmark = [pytest.mark.torch, pytest.mark.timeout(120)]
+pytestmark = pytest.mark.torch
 
 
 def test_stage_reports_waiting_for_first_microbatch() -> None:

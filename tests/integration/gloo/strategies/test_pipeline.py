@@ -37,7 +37,7 @@ from support.scenarios.meshes import MeshCase, train_case, train_with_evaluation
 from support.scenarios.strategies import JoinGroup, RankTrainer, build_deterministic_task
 from support.tasks.parallel import build
 
-pytestmark = [pytest.mark.torch, pytest.mark.timeout(120)]
+pytestmark = pytest.mark.torch
 
 TWO_STAGES = with_pipeline(JOB)
 

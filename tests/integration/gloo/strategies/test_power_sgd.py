@@ -20,7 +20,7 @@ from disttrain_runtime.task.strategies.compression.segments import make_segments
 from support.harness.gloo_group import run_on_ranks
 from support.scenarios.strategies import JoinGroup
 
-pytestmark = [pytest.mark.torch, pytest.mark.timeout(120)]
+pytestmark = pytest.mark.torch
 
 
 class FakeGradBucket:

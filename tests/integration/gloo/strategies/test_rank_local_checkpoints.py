@@ -12,7 +12,7 @@ from disttrain_contract.strategy import Parallelism, StrategyConfig, Synchroniza
 from support.harness.gloo_group import run_on_ranks
 from support.scenarios.meshes import MeshCase, resume_from_checkpoint
 
-pytestmark = [pytest.mark.torch, pytest.mark.timeout(120)]
+pytestmark = pytest.mark.torch
 
 
 def make_case(**parallelism: Any) -> MeshCase:

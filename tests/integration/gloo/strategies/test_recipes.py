@@ -31,7 +31,7 @@ from support.scenarios.jobs import (
 )
 from support.tasks.recipes import BATCH_SIZE, SAMPLES, STEPS, build, read_events
 
-pytestmark = [pytest.mark.torch, pytest.mark.timeout(120)]
+pytestmark = pytest.mark.torch
 
 JOB = RunConfig(
     entrypoint="support.tasks.recipes:build",

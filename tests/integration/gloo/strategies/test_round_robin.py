@@ -17,7 +17,7 @@ from support.scenarios.local_sgd import WORLD, config, kill_rank_before_step_13,
 from support.scenarios.strategies import build_deterministic_task
 from support.scenarios.sync_references import simulate_round_robin
 
-pytestmark = [pytest.mark.torch, pytest.mark.timeout(120)]
+pytestmark = pytest.mark.torch
 
 
 def test_matches_formula(tmp_path: Path) -> None:

@@ -24,7 +24,7 @@ from disttrain_runtime.recovery.script_strategy import StrategyTarget
 from disttrain_runtime.task.strategies.script.strategy import DDPStrategy
 from support.harness.gloo_group import run_on_ranks
 
-pytestmark = [pytest.mark.torch, pytest.mark.timeout(120)]
+pytestmark = pytest.mark.torch
 
 STEPS, EVERY, RATIO, MAX_NORM = 8, 3, 0.1, 0.5
 DILOCO = Synchronization(method="diLoCo", every_steps=EVERY, outer_learning_rate=0.7, outer_momentum=0.9)

@@ -37,7 +37,7 @@ from support.scenarios.jobs import (
 from support.scenarios.sync_references import simulate_diloco
 from support.tasks import parallel
 
-pytestmark = [pytest.mark.torch, pytest.mark.timeout(120)]
+pytestmark = pytest.mark.torch
 
 FULL = with_parallelism(SNAPSHOT_JOB, shard="full")
 

@@ -29,7 +29,7 @@ from support.scenarios.jobs import (
 )
 from support.tasks.parallel import build
 
-pytestmark = [pytest.mark.torch, pytest.mark.timeout(120)]
+pytestmark = pytest.mark.torch
 
 ASYNCHRONOUS = replace(SNAPSHOT_JOB, checkpoint=replace(SNAPSHOT_JOB.checkpoint, asynchronous=True))
 FULL = with_parallelism(ASYNCHRONOUS, shard="full")

@@ -7,7 +7,7 @@ pytest.importorskip("torch")
 from support.harness.gloo_group import run_on_ranks
 from support.scenarios.sliced_dropout import record_draws
 
-pytestmark = [pytest.mark.torch, pytest.mark.timeout(240)]
+pytestmark = pytest.mark.torch
 
 
 def list_shared(first, second):

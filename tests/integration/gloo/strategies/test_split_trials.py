@@ -12,7 +12,7 @@ from support.harness.gloo_ranks import MP_CONTEXT
 from support.splits.ranks import Verdict, run_cases
 from support.splits.tasks import Case
 
-pytestmark = [pytest.mark.torch, pytest.mark.timeout(300)]
+pytestmark = pytest.mark.torch
 
 PLAIN = Case(0, ("pair", "pair", "pair"), "cross-entropy", "SGD")
 PIPELINE = replace(PLAIN, plans=("pipeline",))

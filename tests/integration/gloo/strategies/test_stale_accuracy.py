@@ -16,7 +16,7 @@ from disttrain_contract.strategy import StrategyConfig, Synchronization
 from support.harness.gloo_group import run_on_ranks
 from support.scenarios.strategies import measure_accuracies, run_each
 
-pytestmark = [pytest.mark.torch, pytest.mark.timeout(240)]
+pytestmark = pytest.mark.torch
 
 WORLD = 3
 SEEDS = tuple(range(5))

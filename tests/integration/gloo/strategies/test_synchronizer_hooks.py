@@ -18,7 +18,7 @@ from support.harness.gloo_group import run_on_ranks
 from support.scenarios.meshes import MeshCase, start_case
 from support.scenarios.strategies import JoinGroup
 
-pytestmark = [pytest.mark.torch, pytest.mark.timeout(120)]
+pytestmark = pytest.mark.torch
 
 HOOKS = {"before_forward", "before_optimizer_step", "exchange", "merge_replicas", "commit", "reset"}
 

@@ -20,7 +20,7 @@ from support.scenarios.meshes import MeshCase, get_unsharded_parameters
 from support.scenarios.strategies import run_each
 from support.scenarios.unusual_models import train_after_restart
 
-pytestmark = [pytest.mark.torch, pytest.mark.timeout(120)]
+pytestmark = pytest.mark.torch
 
 
 @pytest.mark.parametrize("by", ["row", "column"])

@@ -25,7 +25,7 @@ from support.scenarios.jobs import assert_bitwise_equal, kill_and_recover, list_
 from support.scenarios.strategies import run_each
 from support.tasks.tokens import PADDING, STEPS, build, train_and_evaluate
 
-pytestmark = [pytest.mark.torch, pytest.mark.timeout(120)]
+pytestmark = pytest.mark.torch
 
 TASK = RunConfig(
     entrypoint="support.tasks.tokens:build",

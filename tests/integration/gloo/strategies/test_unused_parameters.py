@@ -22,7 +22,7 @@ from support.harness.gloo_group import run_on_ranks
 from support.scenarios.reference import train_reference
 from support.scenarios.strategies import JoinGroup, RankTrainer
 
-pytestmark = [pytest.mark.torch, pytest.mark.timeout(120)]
+pytestmark = pytest.mark.torch
 
 ROUTES = {
     "late": [(0, 1, 2, 0), (0, 0, 1, 1), (0, 0, 0, 0), (2, 0, 1, 0), (1, 1, 1, 1), (0, 1, 2, 0)],

@@ -41,7 +41,7 @@ from support.scenarios.unusual_models import (
     train_task,
 )
 
-pytestmark = [pytest.mark.torch, pytest.mark.timeout(120)]
+pytestmark = pytest.mark.torch
 
 
 FSDP = StrategyConfig(parallelism=Parallelism(shard="full"))

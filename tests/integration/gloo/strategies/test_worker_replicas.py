@@ -29,7 +29,7 @@ from disttrain_runtime.task.strategies.script.strategy import DDPStrategy
 from support.harness.gloo_group import run_on_ranks
 from support.scenarios.strategies import RankTrainer
 
-pytestmark = [pytest.mark.torch, pytest.mark.timeout(120)]
+pytestmark = pytest.mark.torch
 
 WORLD, PER_WORKER, STEPS, EVERY, MAX_NORM, BATCH_SIZE = 4, 2, 12, 4, 0.2, 16
 AVERAGING = Synchronization(method="modelAveraging", every_steps=EVERY)

@@ -19,7 +19,7 @@ from disttrain_runtime.distributed.links import Links
 from disttrain_runtime.errors import PeerGoneError, UnknownPeerError
 from support.harness.linked_ranks import link_threads, open_links, run_ranks
 
-pytestmark = [pytest.mark.torch, pytest.mark.timeout(120)]
+pytestmark = pytest.mark.torch
 
 CHANNEL = 5
 ZEROS = bytes(MESSAGE_BYTES)

@@ -27,7 +27,7 @@ from disttrain_runtime.task.loop.evaluate import dry_run_evaluation, evaluate
 from disttrain_runtime.task.strategies import make_strategy
 from disttrain_runtime.task.strategies.strategy import DataParallelInfo
 
-pytestmark = [pytest.mark.torch, pytest.mark.timeout(120)]
+pytestmark = pytest.mark.torch
 
 
 class RecordingModel(nn.Module):
