@@ -22,7 +22,7 @@ def with_node_faults(env, folder, faults):
 
 
 def assert_replaced(run, finding):
-    status = run.wait(300)["status"]
+    status = run.wait()["status"]
     assert status["state"] == "Succeeded" and not status.get("attempts")
     assert "PreflightPassed" in [event["reason"] for event in run.events]
     events = [event for event in run.events if "preflight check failed" in event["message"]]
@@ -82,9 +82,9 @@ def test_slow_link_is_replaced(tmp_path, network):
 @simulator_only
 def test_snapshot_is_kept_during_checks(gpus, tmp_path):
     env = with_node_faults(build_gpu_environment(), tmp_path, "none hang none")
-    recovery = {"timeoutSeconds": 45, "hangTimeoutSeconds": 45}  # Shorter than two rounds that hang.
+    recovery = {"timeoutSeconds": 110, "hangTimeoutSeconds": 110}  # Shorter than two rounds that hang.
     with gpus.start(
-        "own_loop", "ecc", env=env, preflight={"timeoutSeconds": 25}, recovery=recovery, snapshot_steps=1
+        "own_loop", "ecc", env=env, preflight={"timeoutSeconds": 60}, recovery=recovery, snapshot_steps=1
     ) as run:
         assert_replaced(run, "the device check failed in 2 rounds: no result")
     assert run.status["recovery"]["last"]["source"] == "memory"

@@ -20,7 +20,7 @@ def recover(folder: Path, faults: str, *arguments: str, repeated_steps: int) -> 
     command = ["python", SCRIPT, "--output-dir", OUT, *arguments]
     spec = {"checkpoint": {"everySteps": 10}}
     with LocalRun(folder, command, env={"FAULTS": faults}, workers=2, snapshot_steps=5, **spec) as run:
-        status = run.wait(300)["status"]
+        status = run.wait()["status"]
     assert status["state"] == "Succeeded"
     assert "not saved" not in run.log
     assert run.digests == reference_digests(SCRIPT, *arguments)

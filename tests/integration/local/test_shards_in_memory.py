@@ -20,7 +20,7 @@ def recover(
 ) -> list[tuple[str, str, int, int]]:
     """Check that the job ends with the undisturbed weights, and return the main facts of each recovery."""
     with LocalRun(folder, ["python", SCRIPT, *arguments], env={"FAULTS": faults}, workers=2, **spec) as run:
-        status = run.wait(300)["status"]
+        status = run.wait()["status"]
     assert status["state"] == "Succeeded"
     assert run.digests == reference_digests(SCRIPT, *arguments, ranks=2 * spec.get("processesPerWorker", 1))
     assert_restored(run.job, repeated_steps=repeated_steps)

@@ -13,7 +13,7 @@ def test_slow_pod_is_replaced(tmp_path):
     command = ["python", SCRIPTS / "slow_rank.py", "--slow"]
     with LocalRun(tmp_path, command, workers=2, snapshot_steps=20, recovery={"resumeLoops": True}) as run:
         assert run.wait_until(lambda: run.warning("Straggler"))["message"].startswith("rank 1 on job-1")
-        job = run.wait(600)
+        job = run.wait()
     status = job["status"]
     last = status["recovery"]["last"]
     assert (status["state"], status["incarnation"]) == ("Succeeded", 2)
