@@ -134,7 +134,9 @@ class Decoder:
             "objects": self._decode_objects,
             "weak": self._decode_weak,
             "library function": lambda *name: self._require_allowed(functions.find_harmless(*name)),
-            "class's function": lambda *name: self._require_allowed(functions.find_at_home(*name, self._homes)),
+            "class's function": lambda module, name: self._require_allowed(
+                functions.find_at_home(module, name, self._homes)
+            ),
             "signature": lambda parameters: _build_signature(self._decode(parameters)),
             "library method": lambda owner, name: self._require_allowed(
                 functions.bind_library_method(self._decode(owner), name)
