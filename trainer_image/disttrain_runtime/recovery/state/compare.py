@@ -293,13 +293,13 @@ class Comparison:
                     continue
             if rule not in (_Rule.STATE, _Rule.LOADED) and not has_stepped:
                 self.expected[key] = stored
-            elif rule in _ENFORCED and not (rule is _Rule.TABLE and self._is_built_anew(member)):
+            elif rule in _ENFORCED and not (rule is _Rule.TABLE and self._is_rebuilt(member)):
                 lost[member.description] = Deviation.INCOMPLETE
             else:
                 doubts.append(member.description)
         return lost, doubts
 
-    def _is_built_anew(self, member: _Member) -> bool:
+    def _is_rebuilt(self, member: _Member) -> bool:
         """Return whether the script has replaced a table again, which a resize or an edit may give other rows."""
         return not self._has_same_data and member.is_new_data and id(member.value) not in self._paths
 
